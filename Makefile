@@ -29,10 +29,10 @@ test: $(READY)
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist loadfile \
 	--no-loadscope-reorder $(ARGS)
 
-# Tests that take too long to run after every change.
+# All tests that `make test` leaves out, also with other Flower versions and releases.
 slow: flowers
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal \
-	-m "slow and not gpu" $(ARGS)
+	-m "(ci or slow) and not gpu" $(ARGS)
 
 # Verifies the GPU path, and writes a report. It fails without usable CUDA.
 gpu: $(READY)

@@ -66,8 +66,9 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark all but one in `SAMPLED` cases of ``sampled`` tests as slow, and sort.
 
-    Tests marked as in ``slow(minutes=5)`` run first, so that no worker is still busy
-    with one when the others finish. The rest keep their order, and so share fixtures.
+    Tests marked as in ``slow(minutes=5)`` or ``ci(minutes=2)`` run first, so that no
+    worker is still busy with one when the others finish. The rest keep their order, and
+    so share fixtures.
     """
     cases: Counter[tuple[pytest.Item | None, str]] = Counter()
     for item in items:
@@ -79,8 +80,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _minutes(item: pytest.Item) -> float:
-    """Return the duration that a slow test is marked with; 0 if it takes seconds."""
-    marks = item.iter_markers("slow")
+    """Return the duration that a test is marked with; 0 if it takes seconds."""
+    marks = (mark for mark in item.iter_markers() if mark.name in ("ci", "slow"))
     return max((mark.kwargs.get("minutes", 0) for mark in marks), default=0)
 
 

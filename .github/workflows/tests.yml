@@ -4,21 +4,42 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
-  check:
+  ci:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the tests of releases unpack earlier commits
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - name: Check formatting, lint, types and documentation
-        run: make check
+      - name: Check and test
+        run: bash .ci/run
+
+  slow:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Run the slow tests
+        run: make slow
+      - name: Check that the generated federations catch inserted faults
+        run: .venv/bin/python -m tests.generated.faults
 
   test:
     strategy:

@@ -9,6 +9,8 @@ import pytest
 from benchmarks import aggregation
 from benchmarks.aggregation import Row
 
+pytestmark = pytest.mark.ci
+
 TOPK = "topk(fraction=0.01)"
 
 

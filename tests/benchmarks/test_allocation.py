@@ -7,6 +7,8 @@ import torch
 
 from benchmarks import allocation, real_models
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 def test_no_fixed_setting_beats_the_budget_on_digits(

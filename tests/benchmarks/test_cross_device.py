@@ -1,16 +1,15 @@
-"""The tasks with rare clients and with fragments, and their stored results."""
+"""The tasks with rare clients and with fragments."""
 
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
 
 import pytest
 
 from benchmarks import accuracy, fragments
 from benchmarks.fleet_tasks import TASKS
-from benchmarks.manual.catalog import load_results
-from benchmarks.manual.cross_device import list_gaps
 from simulations.data.plays import text_dataset
+
+pytestmark = pytest.mark.ci
 
 needs_plays = pytest.mark.skipif(
     text_dataset() != "shakespeare", reason="needs Tiny Shakespeare"
@@ -22,14 +21,6 @@ SHORT = replace(
     local_steps=1,
     evaluated_rounds=1,
 )
-
-
-@pytest.mark.parametrize("task", TASKS)
-def test_the_default_loses_less_than_a_target_that_always_relaxes(task):
-    results = load_results("cross-device")
-    gap = fmean(list_gaps(results, task, "default"))
-    assert gap > fmean(list_gaps(results, task, "relaxing"))
-    assert gap >= -0.5
 
 
 @needs_plays

@@ -6,6 +6,8 @@ import pytest
 
 from benchmarks.fleet import VARIANTS, Fleet, measure
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 def test_a_byte_limit_trades_storage_for_the_traffic_of_returning_devices() -> None:

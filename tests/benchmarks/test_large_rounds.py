@@ -13,6 +13,8 @@ from benchmarks import large_rounds
 from benchmarks.process_monitor import ProcessMonitor
 from tests.support.platforms import posix_only
 
+pytestmark = pytest.mark.ci
+
 
 def test_the_monitor_counts_only_its_interval() -> None:
     with ProcessMonitor([psutil.Process()]) as monitor:

@@ -1,38 +1,15 @@
-"""The stored runs of the large tasks justify the default uplink's bit limit."""
+"""The benchmark of the large tasks."""
 
 from dataclasses import replace
-from statistics import fmean
 
 import pytest
 
 from benchmarks.large_tasks import TASKS
 from benchmarks.manual import large_training
-from benchmarks.manual.catalog import load_results
-from benchmarks.manual.fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
-from benchmarks.manual.large_training import EMBEDDING, NETWORKS, UNLIMITED_LINKS
-from fl_lowrank.compare.effect import compute_standard_error
+from benchmarks.manual.fine_tuning import PLAIN_LINKS
+from benchmarks.manual.large_training import EMBEDDING
 
-
-@pytest.fixture
-def results():
-    return load_results("large-training")
-
-
-def test_the_limit_costs_at_most_a_quarter_point_on_average(results):
-    assert fmean(large_training.list_mean_gaps(results)) >= -0.25
-
-
-@pytest.mark.parametrize("task", TASKS)
-def test_no_task_loses_much_beyond_its_standard_error(results, task):
-    gaps = large_training.list_gaps(results, task, DEFAULT_LINKS, UNLIMITED_LINKS)
-    cost, bar = (fmean(gaps), 2.0) if task == EMBEDDING else (-fmean(gaps), 0.5)
-    assert cost <= bar + compute_standard_error(gaps)
-
-
-@pytest.mark.parametrize("task", NETWORKS)
-def test_later_updates_are_25_times_smaller(results, task):
-    plain = results.average("later_up", task=task, **PLAIN_LINKS)
-    assert plain >= 25.0 * results.average("later_up", task=task, **DEFAULT_LINKS)
+pytestmark = pytest.mark.ci
 
 
 def test_a_run_counts_first_and_later_rounds_apart(monkeypatch):

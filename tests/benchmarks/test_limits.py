@@ -6,6 +6,8 @@ import pytest
 
 from benchmarks import limits
 
+pytestmark = pytest.mark.ci
+
 
 def test_the_defaults_change_a_backbone_that_clients_load_themselves():
     assert 0.01 < limits.run_frozen(0, {}).error < 0.04

@@ -10,6 +10,8 @@ from rich.console import Console
 from benchmarks import memory
 from benchmarks.memory import Simulated
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:

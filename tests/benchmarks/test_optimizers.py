@@ -6,6 +6,8 @@ import pytest
 
 from benchmarks import optimizers
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 def test_lossless_run_equals_the_plain_run(

@@ -9,6 +9,8 @@ from torch import nn
 from benchmarks import pretrained
 from benchmarks.pretrained_models import Samples, SquareAdapter, Task
 
+pytestmark = pytest.mark.ci
+
 
 def test_rounds_behind_are_interpolated_from_the_plain_run() -> None:
     plain = [2.0, 1.0, 1.5, 0.5]

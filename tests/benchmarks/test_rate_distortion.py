@@ -12,6 +12,8 @@ from benchmarks.rate_distortion import Point
 from benchmarks.updates import flattened, gaussian, real_update, student
 from fl_lowrank.compressors import COMPRESSORS
 
+pytestmark = pytest.mark.ci
+
 
 def test_no_target_is_missed() -> None:
     for name, draw in (("gaussian", gaussian), ("student", student)):

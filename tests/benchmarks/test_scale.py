@@ -6,6 +6,8 @@ import pytest
 
 from benchmarks import scale
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 def test_the_loopback_engine_measures_both_ratios() -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from benchmarks import sizes
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 def test_no_target_of_the_vector_is_missed() -> None:

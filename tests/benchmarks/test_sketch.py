@@ -9,6 +9,8 @@ import pytest
 
 from benchmarks import sketch
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 def test_sixteen_clients_of_a_million_entries_are_summed_exactly() -> None:

@@ -7,6 +7,8 @@ import pytest
 from benchmarks import speed
 from benchmarks.updates import layer
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def same_threads(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,6 +8,8 @@ from benchmarks import whole_model
 from benchmarks.large_models import Pretrained, Synthetic, parse_model
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 
+pytestmark = pytest.mark.ci
+
 
 def test_models_are_named_by_size_or_by_name() -> None:
     assert parse_model("openai-community/gpt2") == Pretrained("openai-community/gpt2")

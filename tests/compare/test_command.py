@@ -20,6 +20,8 @@ from fl_lowrank.strategies import Compressed
 from tests.compare.app import NUM_ROUNDS, Client, build_legacy_strategy
 from tests.support.compared_folders import PYPROJECT, write_app
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def app_in_this_process(tmp_path, tmp_path_factory, monkeypatch):

@@ -19,6 +19,8 @@ from tests.compare.app import Client, build_legacy_strategy
 from tests.support.compared_folders import write_app
 from tests.support.platforms import posix_only
 
+pytestmark = pytest.mark.ci
+
 
 @posix_only("symbolic links")
 def test_a_copy_protects_all_but_the_shared_paths(tmp_path):

@@ -21,6 +21,8 @@ from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.strategies.initial_cost import estimate_initial_cost
 from fl_lowrank.strategies.ledger import Entry
 
+pytestmark = pytest.mark.ci
+
 START = [np.random.default_rng(0).normal(size=(300, 200)).astype("f")]
 
 

@@ -24,6 +24,8 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import answer, create_model
 
+pytestmark = pytest.mark.ci
+
 
 def create_messages(grid):
     arrays = ArrayRecord(create_model())

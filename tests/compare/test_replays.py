@@ -16,6 +16,8 @@ from fl_lowrank.strategies.run import Run
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.compare import app
 
+pytestmark = pytest.mark.ci
+
 
 class OwnManager(SimpleClientManager):
     pass

@@ -24,6 +24,8 @@ from fl_lowrank.compare.scripts import read_scripts
 from fl_lowrank.compare.workspace import Workspace
 from tests.support.compared_folders import read_files
 
+pytestmark = pytest.mark.ci
+
 #: Takes the place of Ray, which a failing test must not start.
 RAY = "def init(*args, **kwargs):\n    raise SystemExit('Ray was started')\n"
 

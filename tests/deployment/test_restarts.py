@@ -105,7 +105,7 @@ def read_calls(path: Path) -> list[int]:
     return list(map(int, path.read_text().split()))
 
 
-@pytest.mark.slow(minutes=2)
+@pytest.mark.ci(minutes=2)
 def test_restarts_cost_no_round_with_a_superlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,7 +133,7 @@ def test_restarts_cost_no_round_with_a_superlink(
     check_evaluations(tmp_path, first_round=1)
 
 
-@pytest.mark.slow(minutes=1)
+@pytest.mark.ci(minutes=1)
 def test_restarts_cost_no_round_over_legacy_grpc(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     with ExitStack() as stack:

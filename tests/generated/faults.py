@@ -53,6 +53,7 @@ def main() -> None:
         print(f"{number}. {FAULTS[number]['name']}: {failure or 'MISSED'}", flush=True)
         caught += failure is not None
     print(f"caught {caught} of {len(numbers)}")
+    sys.exit(caught < len(numbers))
 
 
 if __name__ == "__main__":

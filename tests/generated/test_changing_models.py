@@ -17,6 +17,8 @@ from tests.generated.changing_models import (
 )
 from tests.releases.peers import start_release
 
+pytestmark = pytest.mark.ci
+
 OTHERS = st.integers(1, NUM_CLIENTS - 1)  # client 0 always replies
 MISHAPS = st.tuples(
     st.sampled_from(["lost reply", "lost request", "restart"]),
@@ -32,7 +34,6 @@ ROUNDS = st.builds(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end):
     @settings(
@@ -69,7 +70,6 @@ def test_a_lost_reply_costs_no_further_exchange(front_end, case, tmp_path):
     check_federation(front_end, REGRESSIONS[case], tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "front_ends"), [("d794e0d", ["Compressed"]), ("ae123ea", FRONT_ENDS)]
 )

@@ -11,7 +11,7 @@ from tests.generated.checking import Tally, check_app
 from tests.generated.process import observe_app
 from tests.generated.properties import every_client
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 APP = App((ArraySpec((72, 64)),), downlink="waterfill(nmse=0.02)", num_clients=3)
 APPS = {

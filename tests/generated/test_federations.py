@@ -21,6 +21,8 @@ from tests.generated.rules import (
 )
 from tests.generated.sampling import check_sample
 
+pytestmark = pytest.mark.ci
+
 FRONT_ENDS = ("Compressed", "CompressedGrid", "legacy", "FedBuff")
 #: Reaches the properties of isolation and restarts, which a small sample may miss.
 RESTARTING_GROUPS = App(
@@ -49,7 +51,6 @@ def test_a_small_sample_has_all_properties() -> None:
     assert labels >= {"uplink error", "uplink size", "downlink error", "downlink size"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_lossless_runs_equal_plain_flower(front_end: str) -> None:
     tally = Tally()
@@ -58,7 +59,6 @@ def test_lossless_runs_equal_plain_flower(front_end: str) -> None:
     assert tally.checks["lossless is plain"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("feedback", ["ef21", "diana(rate=0.5)"])
 def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
@@ -69,7 +69,6 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
     assert tally.checks["one mean"]["estimate"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
@@ -78,7 +77,6 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     assert tally.reasons[rule]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("label", APPS_BY_CHECK)
 def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
     tally = Tally()
@@ -87,7 +85,6 @@ def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None
     assert any(counts[label] for counts in tally.checks.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", APPS_OUT_OF_STEP)
 def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     tally = Tally()
@@ -95,7 +92,6 @@ def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     assert tally.checks["every client"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("label", FLEET_CHOICES)
 def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> None:
@@ -105,7 +101,6 @@ def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> N
     assert any(counts[label] for counts in tally.checks.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_large_fleet_has_all_properties(front_end: str) -> None:
     tally = Tally()
@@ -114,7 +109,6 @@ def test_a_large_fleet_has_all_properties(front_end: str) -> None:
     assert tally.checks["quiet rounds are cheap"]["large fleet"]
 
 
-@pytest.mark.slow
 def test_a_loop_with_a_silent_client_has_all_properties() -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), APPS_WITH_SILENT_CLIENT, 1, "silent")

@@ -8,6 +8,8 @@ from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import Tally, check_app
 from tests.generated.properties.compare import Violation
 
+pytestmark = pytest.mark.ci
+
 REGRESSIONS = {
     "a straggler keeps old integers if a new chain has the same reference": App(
         arrays=(ArraySpec(shape=(), behavior="frozen"), ArraySpec(dtype="int64")),

@@ -45,6 +45,8 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
+pytestmark = pytest.mark.ci
+
 LOSSLESS = "identity()"
 #: A legacy result has a single list of tensors, and an integer number of examples.
 OF_RECORDS = {"many arrays", "an empty record more", "a record of another name"}
@@ -284,7 +286,6 @@ def test_a_client_answers_a_bad_request_with_a_failure(name, task):
     assert statuses[task].message.startswith(wire.REJECTED)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 def test_training_survives_the_faults_of_the_message_api(workflow, monkeypatch):
     # Which client suffers a fault depends on the order of the calls, so fix that order.

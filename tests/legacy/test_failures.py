@@ -30,6 +30,8 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
+pytestmark = pytest.mark.ci
+
 
 def assert_converged(model):
     expected, _ = train(fedavg(), plain(), 10)
@@ -40,7 +42,6 @@ def raise_error(trained):
     raise RuntimeError("out of memory")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [raise_error, lambda m: [x * np.nan for x in m]])
 def test_a_client_that_fails_once_is_a_failure_of_that_round(fault):
     class Failing(Quadratic):
@@ -67,7 +68,6 @@ def empty(res):
     res.parameters.tensors.clear()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", [lose, truncate, empty])
 def test_a_lost_or_corrupted_reply_is_a_failure_of_that_round(fault):
     proxies = wrapped()
@@ -107,7 +107,6 @@ def test_a_server_that_never_calls_aggregate_fit_survives_a_lost_reply():
     assert last["bytes_up"] < last["bytes_up_dense"] / 5
 
 
-@pytest.mark.slow
 def test_a_corrupted_request_is_rejected_without_an_exception(caplog):
     proxies = wrapped()
 
@@ -123,7 +122,6 @@ def test_a_corrupted_request_is_rejected_without_an_exception(caplog):
     assert f"client c0: {wire.REJECTED}" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [None, "hospital"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_client_that_reconnects_misses_no_round(name, restarts, tmp_path):
@@ -148,7 +146,6 @@ def test_a_client_that_reconnects_misses_no_round(name, restarts, tmp_path):
     assert_converged(model)
 
 
-@pytest.mark.slow
 def test_clients_with_the_same_name_keep_separate_state_in_one_folder(caplog, tmp_path):
     def run(names):
         folder = str(tmp_path / names)
@@ -167,7 +164,6 @@ def test_clients_with_the_same_name_keep_separate_state_in_one_folder(caplog, tm
     assert caplog.text.count("another name=") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_wrapped", [0, 2])
 def test_unwrapped_clients_participate_uncompressed(num_wrapped, caplog):
     proxies = wrapped()[:num_wrapped] + plain()[num_wrapped:]
@@ -187,7 +183,6 @@ def test_wrapped_clients_work_with_a_plain_server(caplog, monkeypatch):
     assert caplog.text.count("Compressed(FedAvg())") == 1
 
 
-@pytest.mark.slow
 def test_clients_without_evaluate_still_get_small_models():
     class OnlyFit(NumPyClient):
         __init__, fit = Quadratic.__init__, Quadratic.fit

@@ -22,6 +22,8 @@ from tests.support import legacy_runs as legacy
 from tests.support.downlink_runs import downlink_of
 from tests.support.small_runs import app_of, record_of, run_state_of, train
 
+pytestmark = pytest.mark.ci
+
 FRONT_ENDS = "strategy", "grid", "legacy"
 
 

@@ -31,6 +31,8 @@ from tests.support.downlink_network import Network, measure_nmse, normal, train_
 from tests.support.downlink_runs import broadcast_in, downlink_of, inner
 from tests.support.small_runs import Overriding, OwnLoop, app_of, record_of, train
 
+pytestmark = pytest.mark.ci
+
 #: Two groups take turns, each with its own model. Client 5 first appears in round 4.
 GROUPS = {1: [0, 1, 2], 2: [3, 4], 3: [0, 1, 2], 4: [3, 4, 5], 5: [0, 1, 2]}
 SPEC = "topk(fraction=0.3)"  # without a step, clients would always share references
@@ -247,7 +249,6 @@ def test_an_unclear_setting_is_refused():
         Compressed(FedAvg(), replays="sometimes")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fraction", "replays", "count"),
     [(0.8, "auto", 1), (0.8, False, 0), (1, "auto", 0)],

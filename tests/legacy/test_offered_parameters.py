@@ -38,6 +38,8 @@ from tests.support.legacy_runs import (
 )
 from tests.support.small_runs import logged, quadratic_app
 
+pytestmark = pytest.mark.ci
+
 MODEL_BYTES = sum(x.nbytes for x in initial_model())
 
 

@@ -35,6 +35,8 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
+pytestmark = pytest.mark.ci
+
 TOPK = "topk(fraction=0.1)"
 
 

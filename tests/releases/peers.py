@@ -93,6 +93,9 @@ class _Release(Peer, logging.Handler):
     def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
         return changing_client.answer(*arguments)
 
+    def set_variable(self, name: str, value: str) -> None:
+        os.environ[name] = value
+
     def locate_packages(self) -> set[Path]:
         return {Path(sys.modules[name].__file__).parents[1] for name in PACKAGES}
 
@@ -129,6 +132,10 @@ class OldPeer(Peer):
     def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
         """Call `changing_client.answer` with the release's code."""
         return self._pipe.call("answer", *arguments)
+
+    def set_variable(self, name: str, value: str) -> None:
+        """Set an environment variable in the release's process."""
+        self._pipe.call("set_variable", name, value)
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that the release has logged since the last call."""

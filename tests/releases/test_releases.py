@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import shutil
 import tempfile
-from collections.abc import Iterator
-from functools import cache
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache, lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -22,7 +23,7 @@ from tests.releases.app import (
 )
 from tests.releases.peers import OldPeer, Outcome, Peer, start_release, train
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.ci
 
 #: The released commits, and the APIs that each supports.
 RELEASES = {
@@ -50,6 +51,12 @@ LOSSY = {
 TODAY = Peer()
 
 
+def mark_case(commit: str, *others: object) -> object:
+    """Return a test's parameters; CI runs only those of the last release."""
+    is_last = commit == list(RELEASES)[-1]
+    return pytest.param(commit, *others, marks=() if is_last else pytest.mark.slow)
+
+
 @cache
 def train_today(api: str, **settings: object) -> Outcome:
     """Train with today's code on both ends, once for all releases."""
@@ -63,19 +70,36 @@ def shard_bytes() -> int | None:
     return None
 
 
+@pytest.fixture(scope="module")
+def start(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[Callable[[str], OldPeer]]:
+    """Return a function that starts a release, unless the last test has done so."""
+    with ExitStack() as stack:
+
+        @lru_cache(maxsize=1)
+        def start_once(commit: str) -> OldPeer:
+            stack.close()
+            folder = tmp_path_factory.mktemp(commit)
+            return stack.enter_context(start_release(commit, folder))
+
+        yield start_once
+
+
 @pytest.fixture
 def old(
     request: pytest.FixtureRequest,
+    start: Callable[[str], OldPeer],
     shard_bytes: int | None,
-    tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Iterator[OldPeer]:
-    """Start a release, and check that the only warnings are about the versions."""
-    monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(shard_bytes or ""))
-    with start_release(request.param, tmp_path / "release") as peer:
-        yield peer
-        warnings = peer.take_warnings()
+    """Yield a release, and check that the only warnings are about the versions."""
+    peer = start(request.param)
+    for set_variable in monkeypatch.setenv, peer.set_variable:
+        set_variable(SHARD_BYTES_VARIABLE, str(shard_bytes or ""))
+    yield peer
+    warnings = peer.take_warnings()
     records = caplog.get_records("call")
     warnings += [r.getMessage() for r in records if r.levelno >= logging.WARNING]
     assert not [text for text in warnings if OTHER_VERSION not in text]
@@ -83,7 +107,7 @@ def old(
 
 @pytest.mark.parametrize(
     ("old", "api"),
-    [(commit, api) for commit, apis in RELEASES.items() for api in apis],
+    [mark_case(commit, api) for commit, apis in RELEASES.items() for api in apis],
     indirect=["old"],
 )
 def test_old_and_new_releases_train_together(
@@ -135,16 +159,16 @@ def test_old_and_new_releases_train_together(
 @pytest.mark.parametrize(
     ("old", "api", "shard_bytes"),
     [
-        ("1d53238", "legacy", None),
-        ("ae123ea", "legacy", 50_000),
-        ("ae123ea", "message", 50_000),
-        ("01fa5a9", "message", 50_000),
-        ("7f7c0e3", "legacy", None),
-        ("7f7c0e3", "message", 50_000),
-        ("fdc20b1", "legacy", None),
-        ("fdc20b1", "message", 50_000),
-        ("4c0c2ec", "legacy", None),
-        ("4c0c2ec", "message", 50_000),
+        mark_case("1d53238", "legacy", None),
+        mark_case("ae123ea", "legacy", 50_000),
+        mark_case("ae123ea", "message", 50_000),
+        mark_case("01fa5a9", "message", 50_000),
+        mark_case("7f7c0e3", "legacy", None),
+        mark_case("7f7c0e3", "message", 50_000),
+        mark_case("fdc20b1", "legacy", None),
+        mark_case("fdc20b1", "message", 50_000),
+        mark_case("4c0c2ec", "legacy", None),
+        mark_case("4c0c2ec", "message", 50_000),
     ],
     indirect=["old"],
 )

@@ -23,6 +23,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 K, D = 3, 12
 RNG = np.random.default_rng(4)
 MEANS = 2 * RNG.normal(size=(K, D))
@@ -89,7 +91,6 @@ def likelihoods(strategy: Strategy, compressed: bool) -> list[float]:
     return seen
 
 
-@pytest.mark.slow
 def test_a_gaussian_mixture_trains_like_plain_flower() -> None:
     RNG.bit_generator.state = np.random.default_rng(5).bit_generator.state
     plain = likelihoods(FedAvg(fraction_evaluate=0.0), compressed=False)
@@ -183,7 +184,6 @@ def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
     assert "exact=[...]" in warning
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_failures", [1, 2])
 def test_compression_resumes_after_a_transient_failure(num_failures: int) -> None:
     calls, noise = iter(range(10**6)), np.random.default_rng(0)
@@ -339,7 +339,6 @@ def test_failures_of_some_clients_trigger_no_recovery() -> None:
     np.testing.assert_allclose(result.arrays["w"].numpy(), 3, atol=0.1)
 
 
-@pytest.mark.slow
 def test_arrays_compressed_only_on_the_downlink_are_named_first() -> None:
     """Clients return `probs` losslessly, so only the downlink can break it."""
 

@@ -15,6 +15,8 @@ from fl_lowrank.errors import InputError
 from fl_lowrank.rng import Rng
 from tests.support.compressing import error, send
 
+pytestmark = pytest.mark.ci
+
 #: Compressors that use ``torch.linalg``, with a bound on the NMSE of every message.
 LOW_RANK = {
     "svd(energy=0.9)": 0.1,

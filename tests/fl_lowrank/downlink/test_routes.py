@@ -14,6 +14,8 @@ from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.wire.refusals import Refusal
 from tests.support.downlink_network import Network, measure_nmse, normal, train_model
 
+pytestmark = pytest.mark.ci
+
 MODEL_BYTES = train_model(0)["w"].nbytes
 CLIENTS = [str(i) for i in range(60)]
 

@@ -48,6 +48,8 @@ from tests.support.digit_apps import (
     with_strategy,
 )
 
+pytestmark = pytest.mark.ci
+
 #: Tolerance for strategies that receive individual updates. Over eight initial models,
 #: they ended 1 to 4 pp below plain Flower, 2.5 pp on average.
 INDIVIDUAL_TOLERANCE = 0.05

@@ -20,6 +20,8 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.list_apps import check_ledger
 from tests.support.small_runs import app_of, partition_of, record_of
 
+pytestmark = pytest.mark.ci
+
 NUM_CLIENTS, NUM_ROUNDS, SIZE = 6, 20, 400
 Arrays = dict[str, np.ndarray]
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.list_apps import APIS, ListApp, average
 
-pytestmark = [pytest.mark.sampled, pytest.mark.parametrize("api", APIS)]
+pytestmark = [pytest.mark.ci, pytest.mark.sampled, pytest.mark.parametrize("api", APIS)]
 
 
 def normal(shape, *seed):

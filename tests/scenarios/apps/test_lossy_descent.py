@@ -29,6 +29,8 @@ from fl_lowrank.tools.testing import (
 from simulations.papers.convex.quadratics import Problem, heterogeneous_quadratics
 from tests.support.small_runs import Arrays, app_of
 
+pytestmark = pytest.mark.ci
+
 NUM_CLIENTS, NUM_ROUNDS = 10, 300
 
 

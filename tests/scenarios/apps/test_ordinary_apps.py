@@ -15,6 +15,8 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import Arrays, app_of, logged, record_of, train
 
+pytestmark = pytest.mark.ci
+
 SIZE = 600
 OPTIMA = np.random.default_rng(0).normal(size=(4, SIZE))
 ZEROS = np.zeros(SIZE)

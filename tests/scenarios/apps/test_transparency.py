@@ -44,6 +44,8 @@ from tests.support.small_runs import (
     with_examples,
 )
 
+pytestmark = pytest.mark.ci
+
 Metrics = dict[str, float | list[float]]
 
 

@@ -12,6 +12,8 @@ from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
 from tests.support.small_runs import app_of, logged, record_of
 
+pytestmark = pytest.mark.ci
+
 FIRST, DIRECTION = np.random.default_rng(0).normal(size=(2, 100, 80)).astype("f4")
 SECOND, THIRD = FIRST + 0.01 * DIRECTION, FIRST + 0.02 * DIRECTION
 SMALL_RATE = 1e-5

@@ -24,6 +24,8 @@ from tests.support.small_runs import (
     quadratic_app,
 )
 
+pytestmark = pytest.mark.ci
+
 Runner = Callable[..., tuple[Result, Ledger]]
 TOPK = "*: topk(fraction=0.3)"
 

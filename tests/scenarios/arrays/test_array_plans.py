@@ -25,6 +25,8 @@ from tests.support.list_apps import (
     average,
 )
 
+pytestmark = pytest.mark.ci
+
 SHAPES = (64, 96), (96,), (96, 96), (96,), (96, 96), (96,)
 both_apis = pytest.mark.parametrize("api", APIS)
 #: Suffices where the plans depend neither on a long history nor on a majority.

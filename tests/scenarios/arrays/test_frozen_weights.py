@@ -12,6 +12,8 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.strategies import Compressed
 from tests.support.small_runs import Arrays, Overriding, app_of, record_of, train
 
+pytestmark = pytest.mark.ci
+
 RNG = np.random.default_rng(0)
 #: Uniform weights, as PyTorch initializes them: quantization repeats their extremes.
 UNIFORM = RNG.uniform(-0.1, 0.1, size=(2, 128, 100)).astype(np.float32)

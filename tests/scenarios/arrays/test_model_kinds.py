@@ -41,6 +41,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 
 def test_a_zero_learning_rate_changes_neither_model_nor_residuals() -> None:
     """Schedules often start or end at zero."""

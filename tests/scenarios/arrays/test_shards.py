@@ -27,6 +27,8 @@ from fl_lowrank.strategies.aggregation import reconstruction
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of
 
+pytestmark = pytest.mark.ci
+
 SHAPE, NUM_LAYERS = (96, 64), 4
 NUM_CLIENTS = 3
 UPLINK, DOWNLINK = "waterfill(ratio=0.05)", "waterfill(ratio=0.1, nmse=0.3)"

@@ -25,6 +25,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 SHAPE = (100, 20)
 NUM_ROUNDS = 4
 Step = Callable[[Arrays, int], Arrays]

@@ -17,6 +17,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 NUM_CLIENTS = 3
 
 

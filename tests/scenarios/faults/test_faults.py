@@ -40,6 +40,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 CLIENTS = {0, 1, 2}
 METHODS = [
     ("ef", "sum"),
@@ -147,7 +149,6 @@ def test_only_the_accepted_updates_leave_a_trace(feedback, memory, in_files, tmp
     assert faulty.server.num_resets == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feedback", "memory"),
     [*METHODS, ("ef21sgdm(momentum=0.3)", "sum"), ("dasha(rate=0.3)", "sum")],
@@ -174,7 +175,6 @@ def test_both_ends_agree_again_after_any_faults(feedback, memory, tmp_path):
     assert bool(run.server.num_resets) == (feedback != "ef" and memory == "sum")
 
 
-@pytest.mark.slow
 def test_float32_rounding_does_not_accumulate_in_a_long_run():
     run = Federation("ef21", evaluates=True)
     run.train(100)

@@ -33,6 +33,8 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request, UpdateNorms
 from tests.support.invalid_replies import encoded, on_reply
 from tests.support.small_runs import app_of, logged, partition_of, record_of, train
 
+pytestmark = pytest.mark.ci
+
 NUM_NODES, NUM_ROUNDS = 3, 3
 RNG = np.random.default_rng(0)
 MODEL = {
@@ -266,7 +268,6 @@ def test_a_forged_manifest_costs_only_its_sender(server, manifest):
     check_forged_reply(server, {}, manifest, 0)
 
 
-@pytest.mark.slow
 @given(
     st.sampled_from(sorted(SERVERS)),
     st.just({}) | some_of(REPLY_FIELDS),
@@ -278,7 +279,6 @@ def test_a_forged_reply_costs_only_its_sender(server, changes, manifest, client)
     check_forged_reply(server, changes, manifest, client)
 
 
-@pytest.mark.slow
 @given(some_of(REQUEST_FIELDS, least=1))
 def test_a_client_answers_a_forged_request_or_says_why_not(changes):
     errors = []

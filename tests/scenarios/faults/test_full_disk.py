@@ -20,6 +20,8 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, logged
 
+pytestmark = pytest.mark.ci
+
 resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
 SIZE = 300_000  # 1.2 MB: a simulation stores client state of this size in files
@@ -71,7 +73,6 @@ def assert_warned(warnings: list[str], folder: Path) -> None:
     assert re.search("make room, or name another", line, re.IGNORECASE)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("named", [True, False])
 def test_a_run_survives_a_full_client_disk(
     named: bool,
@@ -88,7 +89,6 @@ def test_a_run_survives_a_full_client_disk(
     scratch.close()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_a_run_with_a_downlink_survives_a_full_client_disk(
     tmp_path: Path, after_round: Callable[[int, ArrayRecord], None]
@@ -101,7 +101,6 @@ def test_a_run_with_a_downlink_survives_a_full_client_disk(
     assert_warned(warnings, tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_a_run_survives_a_failed_checkpoint(
     tmp_path: Path, after_round: Callable[[int, ArrayRecord], None]
@@ -124,7 +123,6 @@ def test_a_run_survives_a_failed_checkpoint(
     assert rounds == list(range(FULL_AFTER, NUM_ROUNDS + 1))
 
 
-@pytest.mark.slow
 def test_a_run_survives_a_full_disk_for_per_node_state(
     tmp_path: Path, after_round: Callable[[int, ArrayRecord], None]
 ) -> None:
@@ -145,7 +143,6 @@ def test_a_run_survives_a_full_disk_for_per_node_state(
     assert found >= NUM_ROUNDS - 1  # client state is newer, so one round is lost
 
 
-@pytest.mark.slow
 def test_a_grid_survives_a_full_disk_for_per_node_state(
     tmp_path: Path, after_round: Callable[[int, ArrayRecord], None]
 ) -> None:

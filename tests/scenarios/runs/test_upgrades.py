@@ -34,6 +34,8 @@ from tests.support.small_runs import (
 from tests.support.downlink_runs import DOWNLINK, inner
 from tests.support.older_clients import FirstRelease, ThirdRelease
 
+pytestmark = pytest.mark.ci
+
 UPLINK = "*: topk(fraction=0.5)"
 
 

@@ -28,6 +28,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 SIZE = 1000
 _rng = np.random.default_rng(7)
 _COMMON = _rng.normal(size=SIZE)

@@ -21,6 +21,8 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.batchnorm import batchnorm_app, batchnorm_arrays, trained
 from tests.support.small_runs import distance, train
 
+pytestmark = pytest.mark.ci
+
 NUM_ROUNDS = 10
 NUM_NODES = 4
 TOLERANCE = 1e-6

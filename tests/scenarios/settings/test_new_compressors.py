@@ -13,6 +13,8 @@ from tests.releases.app import Model, distance, train_uncompressed
 from tests.releases.peers import Peer, start_release, train
 from tests.support.downlink_network import Network, train_model
 
+pytestmark = pytest.mark.ci
+
 #: Each new compressor, and an older one of the same rate.
 SPECS = {
     "dct_topk(fraction=0.1) >> natural()": "topk(fraction=0.1) >> natural()",

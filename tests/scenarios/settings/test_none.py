@@ -17,6 +17,8 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.batchnorm import batchnorm_app, batchnorm_arrays
 from tests.support.small_runs import OwnLoop, distance, quadratic_app, train
 
+pytestmark = pytest.mark.ci
+
 NUM_ROUNDS = 4
 STRATEGIES = {"FedAvg": FedAvg, "FedAdam": FedAdam, "Krum": Krum}
 

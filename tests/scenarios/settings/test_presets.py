@@ -17,6 +17,8 @@ from tests.generated.app import App, ArraySpec
 from tests.generated.front_ends import run_app
 from tests.support.small_runs import app_of, record_of, train
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(

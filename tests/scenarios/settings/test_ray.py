@@ -12,6 +12,8 @@ import pytest
 
 from tests.other_flower import ROOT, python_with
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)

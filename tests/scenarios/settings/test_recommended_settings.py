@@ -35,6 +35,8 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import Arrays, app_of, logged, record_of, train
 
+pytestmark = pytest.mark.ci
+
 SHAPE = 60, 50
 OPTIMUM = np.random.default_rng(0).normal(size=SHAPE).astype(np.float32)
 

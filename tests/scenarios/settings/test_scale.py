@@ -29,6 +29,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 INITIAL_LR = 0.3
 DROP = 0.01
 

@@ -12,6 +12,8 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import quadratic_app, train
 
+pytestmark = pytest.mark.ci
+
 TOPK = "*: topk(fraction=0.2)"
 
 

@@ -94,7 +94,7 @@ def delay_ray(folder: Path, times: int) -> dict[str, str]:
     return {"PYTHONPATH": f"{folder}{os.pathsep}{REPOSITORY}"}
 
 
-@pytest.mark.slow(minutes=2)
+@pytest.mark.ci(minutes=2)
 def test_flower_and_loopback_give_identical_results(tmp_path: Path) -> None:
     """Ray's first startup times out, and the runner retries."""
     # A package in the user's folder must not shadow the app's package.

@@ -54,6 +54,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 BAD = 1
 NUM_ROUNDS = 4
 
@@ -96,7 +98,6 @@ def test_a_model_trained_on_zero_examples_is_rejected() -> None:
     check(change, "trained on 0 examples", "ef", NUM_ROUNDS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ATTACKS)
 def test_bad_replies_are_rejected_with_individual_updates(name: str) -> None:
     """The bad client is the first, whose reply would otherwise carry the mean."""
@@ -183,7 +184,6 @@ INCONSISTENT_CLIENTS: dict[str, tuple[str, str, Mod]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("name", INCONSISTENT_CLIENTS)
 def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -> None:
@@ -256,7 +256,6 @@ EXACT: dict[str, dict[str, torch.Tensor]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
 @pytest.mark.parametrize("name", EXACT)
 def test_implausible_exact_arrays_are_rejected(name: str, inner: type[FedAvg]) -> None:
@@ -285,7 +284,6 @@ def test_implausible_exact_arrays_are_rejected(name: str, inner: type[FedAvg]) -
     assert len(rejections) == NUM_ROUNDS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
 def test_an_unrequested_sketch_is_checked_against_the_norm_limit(
     inner: type[FedAvg],

@@ -128,7 +128,7 @@ SCHEDULE = "*: topk(fraction=cosine(1.0, 0.1, rounds=6))"
 DOWN = "*: ecsq(nmse=exponential(0.01, 0.3, rounds=6))"
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("downlink", [None, DOWN])
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_schedules_resume_at_the_saved_round(
@@ -152,7 +152,7 @@ def test_schedules_resume_at_the_saved_round(
     assert len(set(sizes[0])) >= 5  # they follow the schedule
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 def test_an_eviction_is_checkpointed_immediately(memory: str, tmp_path: Path) -> None:
     """The client stays evicted if the server dies right after the eviction."""

@@ -16,6 +16,8 @@ from fl_lowrank.wire.requests import Request
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
+pytestmark = pytest.mark.ci
+
 START = np.random.default_rng(0).normal(size=(100, 80)).astype("f4")
 
 

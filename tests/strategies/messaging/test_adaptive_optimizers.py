@@ -9,6 +9,8 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import NUM_NODES, app_of, record_of, train
 
+pytestmark = pytest.mark.ci
+
 START, CHANGE = np.random.default_rng(0).normal(size=(2, 200, 150)).astype("f4")
 
 

@@ -21,6 +21,8 @@ from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
+pytestmark = pytest.mark.ci
+
 START = np.random.default_rng(0).normal(size=(20_000, 24)).astype("f4")
 SPEC = "waterfill(ratio=0.01, nmse=0.003)"
 LIMIT = 128_000

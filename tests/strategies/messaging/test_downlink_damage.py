@@ -16,6 +16,8 @@ from tests.support.downlink_runs import (
 )
 from tests.support.small_runs import NUM_NODES, initial_arrays, train
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("what", ["head", "payload", "cut", "empty"])

@@ -34,6 +34,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(autouse=True)
 def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +77,6 @@ def test_client_catches_up_after_a_lost_request() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.slow
 def test_late_request_does_not_revert_the_reference() -> None:
     """A copy of round 1's uncompressed model arrives in round 3."""
     grid = RecordingGrid(faults=ScriptedFaults({(2, 0): Fault(request=(0, 2))}))
@@ -109,7 +110,6 @@ def test_crash_before_the_reference_is_saved_is_detected() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.slow
 def test_late_reply_does_not_affect_the_downlink() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 3): Fault(reply=late(1))}))
     strategy = compress(inner())
@@ -117,7 +117,6 @@ def test_late_reply_does_not_affect_the_downlink() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.slow
 def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
     """The reply of round 2 arrives in round 3, whose request is lost.
 
@@ -133,7 +132,6 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["context", "file"])
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
@@ -159,7 +157,6 @@ def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
         assert grid.count_uncompressed() > 2 * NUM_NODES
 
 
-@pytest.mark.slow
 def test_client_with_different_rounding_falls_back_to_uncompressed_models(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

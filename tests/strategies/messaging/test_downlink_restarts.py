@@ -31,6 +31,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 
 def adam() -> FedAdam:
     return FedAdam(eta=0.3, fraction_evaluate=0.0)
@@ -74,7 +76,6 @@ def matrix_arrays() -> ArrayRecord:
     return ArrayRecord({"w": Array(np.zeros((40, 30), np.float32))})
 
 
-@pytest.mark.slow
 def test_clients_resynchronize_after_resuming_from_an_older_checkpoint(
     tmp_path: Path,
 ) -> None:

@@ -66,7 +66,7 @@ def test_the_shared_quantization_step_changes_once_per_round() -> None:
     assert steps[4] != steps[8]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_each_new_model_starts_a_round_if_the_loop_names_none() -> None:
     grid, loopback = federation()
     for number in (1, 2, 3):
@@ -164,7 +164,7 @@ def test_a_killed_node_gets_its_key_back_under_a_new_id() -> None:
     assert loopback.exchange == num_exchanges  # no second registration
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("uplink", [None, "*: natural()"])
 def test_models_are_freed_even_if_some_replies_are_never_pulled(
     uplink: str | None,
@@ -184,7 +184,7 @@ def test_models_are_freed_even_if_some_replies_are_never_pulled(
     assert kept == ([] if uplink is None else [0])
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_another_model_may_be_evaluated_within_a_round() -> None:
     grid, loopback = federation()
     for number in (1, 2):

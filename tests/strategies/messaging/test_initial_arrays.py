@@ -24,6 +24,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 NUM_NODES = 6
 Arrays = dict[str, np.ndarray]
 

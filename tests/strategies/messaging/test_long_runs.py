@@ -18,6 +18,8 @@ from tests.support.fleet import WEIGHTS, Fleet, create_messages
 from tests.support.owners import describe, shrink
 from tests.support.small_runs import app_of, logged, record_of
 
+pytestmark = pytest.mark.ci
+
 
 def record_broadcasts(nodes):
     broadcasts = []

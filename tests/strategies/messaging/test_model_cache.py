@@ -19,6 +19,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 UPLINK = "*: topk(fraction=0.3)"
 
 

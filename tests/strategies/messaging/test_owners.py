@@ -21,6 +21,8 @@ from tests.support.fleet import WEIGHTS, create_messages
 from tests.support.owners import Choosing, Logging, describe, shrink
 from tests.support.small_runs import app_of, logged, record_of, record_requests
 
+pytestmark = pytest.mark.ci
+
 OLD, NEW, THIRD = 10, 11, 12
 
 

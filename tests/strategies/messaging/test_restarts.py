@@ -23,6 +23,8 @@ from tests.support.small_runs import (
     record_requests,
 )
 
+pytestmark = pytest.mark.ci
+
 
 class Polling:
     """A synchronous loop's view of a grid: it pushes, and pulls until its timeout."""

@@ -13,6 +13,8 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.support.downlink_runs import broadcast_in, downlink_of
 from tests.support.small_runs import app_of, record_of, run_state_of, train
 
+pytestmark = pytest.mark.ci
+
 START, CHANGE, NOISE = np.random.default_rng(0).normal(size=(3, 80, 60)).astype("f4")
 
 

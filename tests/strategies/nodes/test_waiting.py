@@ -27,6 +27,8 @@ from tests.support.small_runs import (
     train,
 )
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("timeout", [None, 3600.0, 20.0, 7.0, 0.0])

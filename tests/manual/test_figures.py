@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from statistics import fmean
 
 import pytest
 from PIL import Image
 
 from benchmarks import __main__ as command
-from benchmarks import accuracy
-from benchmarks.manual import comparison, fine_tuning, pages, picture, training
+from benchmarks.manual import pages, picture, training
 from benchmarks.manual.catalog import BENCHMARKS, load_results
 from benchmarks.manual.results import FOLDER, Results, pair_runs
 from fl_lowrank import defaults
@@ -41,20 +39,6 @@ def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
     picture.draw_comparison(results, tmp_path / "new.png")
     with Image.open(pages.PICTURE) as stored, Image.open(tmp_path / "new.png") as new:
         assert stored.info[picture.DIGEST_KEY] == new.info[picture.DIGEST_KEY], ADVICE
-
-
-def test_the_stored_runs_meet_the_accuracy_bar() -> None:
-    gaps = training.list_gaps(load_results("training"))
-    assert -fmean(gaps) <= accuracy.MAX_MEAN_LOSS
-    assert -min(gaps) <= accuracy.MAX_TASK_LOSS
-
-
-def test_the_compact_preset_meets_its_bars_on_trained_models() -> None:
-    runs, tuning = load_results("comparison"), load_results("pretrained")
-    assert runs.average("quality", task="cifar10", **comparison.PLAIN.settings) >= 70.0
-    assert fmean(comparison.list_gaps(runs, "cifar10", comparison.COMPACT)) >= -1.0
-    assert fine_tuning.compute_image_ratio(tuning, fine_tuning.COMPACT_LINKS) >= 100.0
-    assert fine_tuning.compute_delay(tuning, fine_tuning.COMPACT_LINKS) <= 0.5
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,64 @@
+"""The stored runs behind the manual's figures meet the bars that the manual claims.
+
+These tests read ``docs/results``, and run no algorithm. They fail when a renewed figure
+is worse, not when the code is; `tests.trained` and `tests.benchmarks` check the code.
+"""
+
+from statistics import fmean
+
+import pytest
+
+from benchmarks import accuracy, fleet_tasks, large_tasks
+from benchmarks.manual import (
+    comparison,
+    cross_device,
+    fine_tuning,
+    large_training,
+    training,
+)
+from benchmarks.manual.catalog import load_results
+from benchmarks.manual.fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
+from benchmarks.manual.large_training import EMBEDDING, NETWORKS, UNLIMITED_LINKS
+from fl_lowrank.compare.effect import compute_standard_error
+
+
+def test_the_manual_shows_defaults_within_the_accuracy_bar() -> None:
+    gaps = training.list_gaps(load_results("training"))
+    assert -fmean(gaps) <= accuracy.MAX_MEAN_LOSS
+    assert -min(gaps) <= accuracy.MAX_TASK_LOSS
+
+
+def test_the_manual_shows_the_compact_preset_within_its_bars() -> None:
+    runs, tuning = load_results("comparison"), load_results("pretrained")
+    assert runs.average("quality", task="cifar10", **comparison.PLAIN.settings) >= 70.0
+    assert fmean(comparison.list_gaps(runs, "cifar10", comparison.COMPACT)) >= -1.0
+    assert fine_tuning.compute_image_ratio(tuning, fine_tuning.COMPACT_LINKS) >= 100.0
+    assert fine_tuning.compute_delay(tuning, fine_tuning.COMPACT_LINKS) <= 0.5
+
+
+@pytest.mark.parametrize("task", fleet_tasks.TASKS)
+def test_the_manual_shows_that_a_relaxing_target_loses_more(task):
+    results = load_results("cross-device")
+    gap = fmean(cross_device.list_gaps(results, task, "default"))
+    assert gap > fmean(cross_device.list_gaps(results, task, "relaxing"))
+    assert gap >= -0.5
+
+
+def test_the_manual_shows_a_bit_limit_that_costs_a_quarter_point_at_most():
+    results = load_results("large-training")
+    assert fmean(large_training.list_mean_gaps(results)) >= -0.25
+
+
+@pytest.mark.parametrize("task", large_tasks.TASKS)
+def test_the_manual_shows_no_task_that_the_bit_limit_harms(task):
+    results = load_results("large-training")
+    gaps = large_training.list_gaps(results, task, DEFAULT_LINKS, UNLIMITED_LINKS)
+    cost, bar = (fmean(gaps), 2.0) if task == EMBEDDING else (-fmean(gaps), 0.5)
+    assert cost <= bar + compute_standard_error(gaps)
+
+
+@pytest.mark.parametrize("task", NETWORKS)
+def test_the_manual_shows_later_updates_that_are_25_times_smaller(task):
+    results = load_results("large-training")
+    plain = results.average("later_up", task=task, **PLAIN_LINKS)
+    assert plain >= 25.0 * results.average("later_up", task=task, **DEFAULT_LINKS)

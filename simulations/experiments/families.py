@@ -2,7 +2,8 @@
 
 100 clients hold a third of Fashion-MNIST, with Dirichlet(0.3) labels and power-law
 sizes, and 20 of them train in each round. Each family was tuned on seed 1 to about the
-uplink bytes of the default. All compressed runs have the default downlink.
+uplink bytes of the default. Sparse dithering sends 15% more even at the end of its range,
+as ``nu`` must be below 1. All compressed runs have the default downlink.
 """
 
 from __future__ import annotations
@@ -25,5 +26,8 @@ FAMILIES = Experiment(
     settings={
         "uncompressed": {"uplink": "identity()"},
         "default": {},
+        "low-rank": {"uplink": "powersgd(rank=23) >> ecsq(nmse=0.01)"},
+        "sparse dithering": {"uplink": "sparse_dithering(nu=0.99)"},
+        "importance": {"uplink": "md_weighted_greedy(fraction=0.15) >> natural()"},
     },
 )

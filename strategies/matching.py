@@ -19,6 +19,7 @@ from fl_lowrank.flower.internals import ErrorCode, log, make_message
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.types import Tensors
+from fl_lowrank.wire.payloads import Layout
 from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
 from .ledger import MessageContext, Purpose
@@ -62,6 +63,25 @@ class RequestState(Enum):
     OVERTAKEN = auto()
 
 
+@dataclass
+class MomentsRequest:
+    """The request for a client's optimizer moments, which goes with that for an update.
+
+    Attributes
+    ----------
+    layout, payload
+        The compressed mean moments that were sent. The reply is a difference from them.
+    reply : bytes, optional
+        The client's moments, from their arrival until its update is accepted.
+    """
+
+    round: int
+    request: Request
+    layout: Layout
+    payload: bytes
+    reply: bytes | None = None
+
+
 @dataclass(frozen=True)
 class PendingRequest(MessageContext):
     """A message to a client whose reply is still outstanding.
@@ -78,6 +98,8 @@ class PendingRequest(MessageContext):
         Why the update is not compressed, if it is not.
     known_masks : Mapping
         The masks that the reply may refer to; see `KnownMasks`.
+    moments : MomentsRequest, optional
+        The request for optimizer moments in the same message.
     tightened : Reason, optional
         Why the request asks for more precision than the settings do, if it does.
     state : RequestState
@@ -92,6 +114,7 @@ class PendingRequest(MessageContext):
     needs_individual_update: bool = False
     bypass: Reason | Cause | None = None
     known_masks: Mapping[str, bytes] = field(default_factory=dict)
+    moments: MomentsRequest | None = None
     tightened: Reason | None = None
     state: RequestState = RequestState.AWAITED
     client_copy: Tensors | None = None

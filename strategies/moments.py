@@ -43,7 +43,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 
 from .advice import Advice
 from .ledger import Ledger
-from .matching import PendingRequest
+from .matching import MomentsRequest, PendingRequest
 from .replies import ParsedReply
 
 #: Limit on the entries of a client's moments: per byte of the model, and the minimum
@@ -62,24 +62,6 @@ _OLD = (
 
 
 @dataclass(frozen=True)
-class _Means:
-    """The mean moments as sent to clients, and the tensors that clients decode."""
-
-    layout: Layout = field(default_factory=dict)
-    payload: bytes = b""
-    tensors: dict[str, Tensor] = field(default_factory=dict)
-
-
-@dataclass(frozen=True)
-class _SentRequest:
-    """The request for a client's moments, and the means that were sent with it."""
-
-    round: int
-    request: Request
-    means: _Means
-
-
-@dataclass(frozen=True)
 class _ClientMoments:
     """The moments of one client, not yet decoded."""
 
@@ -88,19 +70,21 @@ class _ClientMoments:
     layout: Layout
     num_examples: float
     weight: float
-    sent: _Means
+    sent: MomentsRequest
 
-    def decoded(self, usual: Layout) -> dict[str, Tensor] | CompressionError:
+    def decoded(
+        self, usual: Layout, means: Mapping[str, Tensor]
+    ) -> dict[str, Tensor] | CompressionError:
         """Decode the moments; return the error if they are corrupted or mismatched.
 
-        First moments were sent as differences from the means that the client received.
+        First moments were sent as differences from the ``means`` that the client got.
         """
         if self.layout != usual:
             return WireError("their names or shapes differ from those of most clients")
         first, others = moments.split_layout(self.layout)
         try:
             firsts = {
-                name: x / self.weight + self.sent.tensors.get(name, 0.0)
+                name: x / self.weight + means.get(name, 0.0)
                 for name, x in ModelCodec.decode(self.reply.lossy, first).items()
             }
             rest = ModelCodec.decode(self.reply.exact, others)
@@ -149,9 +133,6 @@ class MomentAverage:
     trained: dict[str, int] = field(default_factory=dict)
     _round: int = 0
     _model_bytes: int = 0
-    #: The last request to each client.
-    _requests: dict[str, _SentRequest] = field(default_factory=dict)
-    _received: dict[str, bytes] = field(default_factory=dict)
     _answers: list[_ClientMoments] = field(default_factory=list)
     _limits: dict[str, NormLimit] = field(default_factory=dict)
 
@@ -182,7 +163,7 @@ class MomentAverage:
         pending: Mapping[str, PendingRequest],
         shared: Request,
         ledger: Ledger,
-    ) -> None:
+    ) -> dict[str, MomentsRequest]:
         """Add the mean moments and a request for new ones to training messages.
 
         Parameters
@@ -194,6 +175,11 @@ class MomentAverage:
             The request fields that the model and the moments share.
         ledger : Ledger
             Records the bytes.
+
+        Returns
+        -------
+        dict
+            The requests by client key, which belong in the pending requests.
 
         Raises
         ------
@@ -207,7 +193,8 @@ class MomentAverage:
         self._round = first.round
         self._model_bytes = first.sent.num_bytes
         draws = stream(self.seed, "moments", self._round)
-        written: dict[tuple[Moments, int, tuple[str, ...]], _Means] = {}
+        written: dict[tuple[Moments, int, tuple[str, ...]], tuple[Layout, bytes]] = {}
+        requests = {}
         averaged = self.settings.averaged(self._round)
         stay = [f"{k}*" for k in (FIRST, SECOND, STEPS) if k not in averaged]
         for client, message in messages.items():
@@ -233,7 +220,7 @@ class MomentAverage:
             key = settings, version, kinds
             if key not in written:
                 written[key] = self._compress_means(settings, version, kinds, draws)
-            means = written[key]
+            layout, payload = written[key]
             codec = settings.up(self._round)
             opened = self.feedback_state.open_request(client, shared)
             request = replace(
@@ -244,16 +231,15 @@ class MomentAverage:
                 personal=(*shared.personal, *stay),
                 weight=self.feedback_state.client_weight(client, individually=True),
             )
-            self._requests[client] = _SentRequest(self._round, request, means)
-            data = MomentsMessage(request.pack(), means.layout, means.payload).pack()
-            ledger.add_moments(
-                self._round, "down", len(data), dense=num_bytes(means.layout)
-            )
+            requests[client] = MomentsRequest(self._round, request, layout, payload)
+            data = MomentsMessage(request.pack(), layout, payload).pack()
+            ledger.add_moments(self._round, "down", len(data), dense=num_bytes(layout))
             contents = {
                 **dict(message.content.items()),
                 KEY: wrap_bytes_in_record(data),
             }
             message.content = RecordDict(contents)
+        return requests
 
     def _compress_means(
         self,
@@ -261,16 +247,14 @@ class MomentAverage:
         protocol_version: int,
         kinds: tuple[str, ...],
         draws: Rng,
-    ) -> _Means:
+    ) -> tuple[Layout, bytes]:
         """Compress the means of the given kinds for one protocol version."""
         wanted = {n: x for n, x in self.tensors.items() if n.startswith(kinds)}
         if not wanted:
-            return _Means()
-        layout = layout_of(wanted)
+            return {}, b""
         codec = ModelCodec(settings.down(self._round), reads=protocol_version)
         payload, _ = codec.encode(wanted, {}, draws, moments.lossless(codec, wanted))
-        # Decode again, so that the server uses the same values as the clients.
-        return _Means(layout, payload, ModelCodec.decode(payload, layout))
+        return layout_of(wanted), payload
 
     def extract_moments(
         self, pending: PendingRequest, reply: Message, ledger: Ledger
@@ -280,8 +264,8 @@ class MomentAverage:
         record = records.get(KEY, ArrayRecord())
         if REQUEST_KEY in record and len(records) > 1:
             data = record[REQUEST_KEY].data
-            if pending.is_open:
-                self._received[pending.client] = data
+            if pending.moments is not None:
+                pending.moments.reply = data
             ledger.add_moments(pending.round, "up", len(data))
             del reply.content[KEY]
 
@@ -289,8 +273,7 @@ class MomentAverage:
         """Queue a client's moments for averaging, once its update is accepted."""
         client = answer.pending.client
         num_examples = answer.num_examples
-        data = self._received.pop(client, None)
-        sent = self._requests.pop(client, None)
+        sent = answer.pending.moments
         self.trained[client] = self._round if sent is None else sent.round
         kinds = self.settings.averaged(self._round)
         # Clients do not store averaged moments, so if no new mean is computed they must
@@ -298,12 +281,12 @@ class MomentAverage:
         self.averaged |= dict.fromkeys(self.averaged.keys() & kinds, self._round)
         if sent is None or not num_examples or not kinds:
             return
-        if data is None:
+        if sent.reply is None:
             self.advice.warn_once(_MISSING, client)
             return
         try:
-            reply = Reply.unpack(data)
-            layout = reply.manifest.new or sent.means.layout
+            reply = Reply.unpack(sent.reply)
+            layout = reply.manifest.new or sent.layout
             _check_layout(layout, self._model_bytes)
         except CompressionError as error:
             self._log_discarded(client, error)
@@ -312,7 +295,7 @@ class MomentAverage:
         ledger.add_seconds(self._round, "encode", reply.encode_seconds)
         weight = read_weight(sent.request, reply, num_examples)
         self._answers.append(
-            _ClientMoments(client, reply, layout, num_examples, weight, sent.means)
+            _ClientMoments(client, reply, layout, num_examples, weight, sent)
         )
 
     def average(self, ledger: Ledger) -> None:
@@ -325,9 +308,15 @@ class MomentAverage:
         forms = Counter(tuple(answer.layout.items()) for answer in answers)
         usual = dict(forms.most_common(1)[0][0])
         sums = {n: torch.zeros(t.shape, dtype=torch.float64) for n, t in usual.items()}
-        decoded = decode_and_check_norms(
-            answers, lambda some: (a.decoded(usual) for a in some), self._norms
-        )
+        means = dict[bytes, dict[str, Tensor]]()  # most clients have received the same
+
+        def decode(answer: _ClientMoments) -> dict[str, Tensor] | CompressionError:
+            payload, layout = answer.sent.payload, answer.sent.layout
+            if payload not in means:
+                means[payload] = ModelCodec.decode(payload, layout) if layout else {}
+            return answer.decoded(usual, means[payload])
+
+        decoded = decode_and_check_norms(answers, partial(map, decode), self._norms)
         for answer, tensors in decoded:
             try:
                 if isinstance(tensors, CompressionError):

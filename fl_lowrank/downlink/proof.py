@@ -32,14 +32,24 @@ def compute_proof(array_hashes: Iterable[str], nonce: str) -> bytes:
 
 
 class Proof(NamedTuple):
-    """The nonce that the server has drawn for one node, and that node's answer."""
+    """The nonce that the server has drawn for one node, and that node's answer.
+
+    Attributes
+    ----------
+    is_simulated : bool
+        Whether Flower's simulation has assigned the node's key, so that the node is
+        sure to be that client. The server need not draw a nonce for such a node.
+    """
 
     nonce: str = ""
     answer: bytes = b""
+    is_simulated: bool = False
 
     def matches(self, array_hashes: Iterable[str]) -> bool:
         """Return whether the node has shown that it holds these arrays."""
+        if not self.nonce:
+            return self.is_simulated
         hashes = list(array_hashes)
-        if not self.nonce or not hashes:
+        if not hashes:
             return False
         return hmac.compare_digest(self.answer, compute_proof(hashes, self.nonce))

@@ -324,18 +324,31 @@ class Downlink:
 
     def needs_proofs(self) -> bool:
         """Return whether a node that registers now may have a reference to prove."""
-        return not self.replays and bool(self.clients)
+        references = self.store.references.values()
+        return not self._are_public(references) and bool(self.clients)
 
     def hand_over(self, client: str, proof: Proof) -> bool:
         """Let another node continue from a client's reference; False if it may not."""
         record = self.clients.get(client)
-        if record is None or self.replays:  # there is nothing to hide
+        if record is None:
             return True
-        last = self.store.references.get(record.sent)
-        if last is None or not proof.matches(last.arrays.values()):
+        stored = self.store.references
+        revealed = [stored[id_] for id_ in (record.held, record.sent) if id_ in stored]
+        revealed += self.store.find_path(record.held, record.sent) or []
+        if self._are_public(revealed):
+            return True
+        last = stored.get(record.sent)
+        if not proof.matches(() if last is None else last.arrays.values()):
             return False
         record.record_proof()
         return True
+
+    def _are_public(self, references: Iterable[Reference]) -> bool:
+        """Return whether every client may see some references.
+
+        A run with replays may have resumed one that made its references without them.
+        """
+        return self.replays and all(r.is_replayable for r in references)
 
     def forget_clients(self, clients: Iterable[str]) -> None:
         """Free the references of clients, who get a first message if they return."""

@@ -2,8 +2,8 @@
 
 100 clients hold a third of Fashion-MNIST, with Dirichlet(0.3) labels and power-law
 sizes, and 20 of them train in each round. Each family was tuned on seed 1 to about the
-uplink bytes of the default. Sparse dithering sends 15% more even at the end of its range,
-as ``nu`` must be below 1. All compressed runs have the default downlink.
+uplink bytes of the default. Sparse dithering sends 15% more even at the end of its
+range, as ``nu`` must be below 1. Compressed runs have the default downlink.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ A client's error-feedback state changes one update at a time, so a client with a
 awaited request gets no second one. ``send_and_receive`` ends its requests when it
 returns, but a loop that pushes and pulls never says that it has stopped waiting. A
 request is therefore *set aside* when the loop has moved on: it no longer blocks its
-client, and its reply can still be decoded until the request expires.
+client, and its reply can still be decoded until the request expires, or falls beyond
+the limits of `InFlight.drop_surplus`.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ _ON_DISK = RequestState.SET_ASIDE, RequestState.OVERTAKEN
 #: Of a client's requests in these states, so many of the oldest and of the newest stay.
 #: A slow client answers the oldest first, and a restarted client only the newest.
 _KEPT_AT_EACH_END = 4
+#: The total number of earlier requests, per client of the largest connected fleet.
+_KEPT_PER_CLIENT = 2 * _KEPT_AT_EACH_END
 
 
 @dataclass(eq=False)
@@ -49,6 +52,11 @@ class SentMessage:
         How often the request has been sent, and the metadata of its last message.
     read_model : callable, optional
         Returns the model's arrays while they are on disk.
+    is_earlier : bool
+        Whether the loop has pushed again. The pushes of one round count as one, unless
+        the loop asks for the reply between them.
+    is_wanted : bool
+        Whether the loop has asked for the reply even after that.
     """
 
     metadata: Metadata
@@ -58,6 +66,8 @@ class SentMessage:
     attempt: int = 1
     last_metadata: Metadata = field(init=False)
     read_model: Callable[[], ArrayRecord] | None = None
+    is_earlier: bool = False
+    is_wanted: bool = False
 
     def __post_init__(self) -> None:
         self.last_metadata = self.metadata
@@ -92,6 +102,8 @@ class InFlight:
     # What clients have answered since the last time that no training was awaited.
     _errors: list[Message] = field(default_factory=list)
     _has_update: bool = False
+    _connected: frozenset[str] = frozenset()
+    _max_connected: int = 1
 
     def can_overlap_evaluation(self) -> bool:
         """Return whether the next round may be sent before the evaluation has finished.
@@ -182,16 +194,42 @@ class InFlight:
         for sent in messages:
             sent.pending = replace(sent.pending, state=state)
         if state in _ON_DISK:
-            self._drop_surplus()
+            self.drop_surplus()
 
-    def _drop_surplus(self) -> None:
-        """Limit the models on disk, to which a silent client adds one per round."""
+    def record_connected(self, clients: Collection[str]) -> None:
+        """Record who is connected, which `drop_surplus` depends on."""
+        self._connected = frozenset(clients)
+        self._max_connected = max(self._max_connected, len(clients))
+
+    def record_new_messages(self, round_: int) -> None:
+        """Record that a loop is about to send further messages of a round."""
+        for sent in self.messages:
+            state = sent.pending.state
+            if state is RequestState.PUSHED and sent.pending.round == round_:
+                continue
+            if state is not RequestState.AWAITED:
+                sent.is_earlier = True
+        self.drop_surplus()
+
+    def drop_surplus(self) -> None:
+        """Limit the models that are kept for replies that nothing asks for.
+
+        A silent client adds one request per round, and each departure leaves one. So
+        there is a limit for each client, and one on the total. Beyond the total, the
+        requests of disconnected clients end first, the oldest before the others.
+        """
+        unwanted = [sent for sent in self.messages if _is_unwanted(sent)]
         by_client = defaultdict[str, list[SentMessage]](list)
-        for sent in self._select(*_ON_DISK):
-            by_client[sent.pending.client].append(sent)
+        for sent in unwanted:
+            if sent.pending.state in _ON_DISK:
+                by_client[sent.pending.client].append(sent)
         surplus = set[SentMessage]()
         for of_client in by_client.values():
             surplus.update(of_client[_KEPT_AT_EACH_END:-_KEPT_AT_EACH_END])
+
+        others = [sent for sent in unwanted if sent not in surplus]
+        others.sort(key=lambda sent: sent.pending.client in self._connected)
+        surplus.update(others[: -_KEPT_PER_CLIENT * self._max_connected])
         self.messages = [sent for sent in self.messages if sent not in surplus]
 
     def begin_second_attempts(self, refused: Collection[str]) -> list[SentMessage]:
@@ -260,6 +298,9 @@ class InFlight:
     def record_poll(self, message_ids: Iterable[str]) -> None:
         """Record that the loop has asked for some replies."""
         wanted = set(message_ids)
+        for sent in self.messages:
+            if sent.is_earlier and sent.id in wanted:
+                sent.is_wanted = True
         wants_late_reply = any(sent.id in wanted for sent in self._select(*_ON_DISK))
         if wants_late_reply and not self.is_asynchronous:
             self.is_asynchronous = True
@@ -294,6 +335,13 @@ class InFlight:
         self._errors = []
         self._has_update = False
         return failures
+
+
+def _is_unwanted(sent: SentMessage) -> bool:
+    """Return whether a request holds a model, although its loop has moved on."""
+    if sent.is_wanted or sent.pending.request is NO_REQUEST:
+        return False
+    return sent.is_earlier or sent.pending.state in _ON_DISK
 
 
 def _store_models(messages: Iterable[SentMessage]) -> None:

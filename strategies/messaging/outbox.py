@@ -54,7 +54,8 @@ class Outbox:
         """Record which nodes are connected, and free what departed clients held."""
         state = self.state
         self.num_nodes = len(nodes)
-        clients = map(state.registry.client_key, nodes)
+        clients = [state.registry.client_key(node) for node in nodes]
+        state.in_flight.record_connected(clients)
         state.end_clients(state.downlink.record_connected(clients))
 
     def compress_messages(
@@ -262,9 +263,10 @@ class Outbox:
             base = state.downlink.find_common_base(first.sent)
 
         common = self.requests.build_common(trains=trains, individually=individually)
+        moments = {}
         if trains and state.moment_average is not None:
             by_client = {pending.client: pending for pending in awaited}
-            state.moment_average.attach_requests(
+            moments = state.moment_average.attach_requests(
                 batch.messages, by_client, common, state.ledger
             )
         of_round = self.requests.add_round(
@@ -278,7 +280,12 @@ class Outbox:
                 request = self.requests.add_client(of_round, pending, message)
                 _attach_request(message, request)
                 bypass = self._explain_lossless_updates()
-                pending = replace(pending, request=request, bypass=bypass)
+                pending = replace(
+                    pending,
+                    request=request,
+                    bypass=bypass,
+                    moments=moments.get(pending.client),
+                )
             pending = replace(
                 pending,
                 sent=pending.sent if base is None else base,

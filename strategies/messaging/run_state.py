@@ -223,7 +223,14 @@ class RunState:
                 self.advice.warn_once(_NO_PROOF, client)
         if passed := [client for client in new if client in self.owners]:
             log(INFO, _NEW_OWNER, self.advice.who, format_names(passed))
+        trained = {} if self.moment_average is None else self.moment_average.trained
+        kept = {
+            client: trained[client]
+            for client, node in new.items()
+            if client in trained and self.registry.get_proof(node).is_simulated
+        }
         self.end_clients(new, heirs)
+        trained |= kept
         self.owners |= new
 
     def end_clients(
@@ -238,6 +245,8 @@ class RunState:
         for client in clients:
             self.owners.pop(client, None)
             self.known_masks.forget(client)
+            if self.moment_average is not None:
+                self.moment_average.trained.pop(client, None)
         self.downlink.forget_clients([c for c in clients if c not in heirs])
 
     def evict(self, names: str | Iterable[object]) -> None:

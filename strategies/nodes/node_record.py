@@ -89,6 +89,7 @@ class NodeRecord:
     def register(self, key: str, registration: Registration) -> None:
         """Store a registration under the key that the server has assigned."""
         self.key = key
+        self.error = None
         self.capabilities = registration.capabilities
         self.proof = self.proof._replace(answer=registration.proof)
 

@@ -185,7 +185,7 @@ class ClientRegistry:
         """
         record = self._nodes[node]
         if not record.proof.nonce and self.needs_proofs and self.needs_proofs():
-            record.proof = Proof(secrets.token_hex(16))
+            record.proof = record.proof._replace(nonce=secrets.token_hex(16))
         return replace(
             REQUEST_TEMPLATE,
             purpose=HELLO,
@@ -600,6 +600,9 @@ class ClientRegistry:
         if not self._asks:
             self._skip_registration(grid, connected)
         if not all(map(self.is_registered, connected)):
+            for node in nodes_by_partition(grid, more_than=0):
+                record = self._nodes[node]
+                record.proof = record.proof._replace(is_simulated=True)
             simulated = nodes_by_partition(grid)
             if simulated and self._infer_registrations(simulated):
                 connected = select_representatives(simulated)
@@ -637,7 +640,7 @@ class ClientRegistry:
         holders = self._list_holders()
         capabilities = {self.capabilities(node) for node in holders.values()}
         if (
-            self._list_errors()
+            (holders and self._list_errors())
             or len(capabilities) > 1
             or holders.items() - expected.items()
         ):

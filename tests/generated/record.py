@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -216,8 +215,6 @@ class Record:
         The client, the method and the config of every call of the app's code.
     nodes : list of Node
         See `Fleet.nodes`.
-    unanswered : dict
-        By round and client key, the unanswered requests whose models the server keeps.
     stored : dict
         By round, the size of each file of the checkpoint's references.
     means : dict
@@ -239,7 +236,6 @@ class Record:
     sent_jobs: list[Job] = field(default_factory=list)
     app_calls: list[tuple[int, str, dict]] = field(default_factory=list)
     nodes: list[Node] = field(default_factory=list)
-    unanswered: dict[int, Counter[str]] = field(default_factory=dict)
     stored: dict[int, list[int]] = field(default_factory=dict)
     means: dict[int, Model] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,8 +13,7 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
-from fl_lowrank.strategies import CompressedGrid, FedBuff
-from fl_lowrank.strategies.matching import NO_REQUEST
+from fl_lowrank.strategies import FedBuff
 from tests.generated.behaviors import Model, create_model, edit_model, personalize_model
 from tests.generated.clients import to_model, to_record
 from tests.generated.record import Job, Record
@@ -75,16 +73,7 @@ class Server:
         """Measure what the server has stored, and let clients come and go."""
         files = Path(f"{self.checkpoint}.references").glob("*")
         self.record.stored[round_ - 1] = [path.stat().st_size for path in files]
-        if self.wrapper is not None:
-            self.record.unanswered[round_ - 1] = self._count_unanswered()
         self.network.connect_clients(round_)
-
-    def _count_unanswered(self) -> Counter[str]:
-        """Read the library's state, since no message shows these models."""
-        is_grid = isinstance(self.wrapper, CompressedGrid)
-        run = self.wrapper._run if is_grid else self.wrapper._current_run
-        requests = (sent.pending for sent in run.state.in_flight.messages)
-        return Counter(p.client for p in requests if p.request is not NO_REQUEST)
 
     def select_model(self, client: int) -> Model:
         return personalize_model(self.app, self.model, client)

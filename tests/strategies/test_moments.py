@@ -261,6 +261,26 @@ def test_moments_converge_despite_faults_and_a_restart(tmp_path: Path) -> None:
     assert means[-1]["steps/w"] == 3.0
 
 
+def test_a_reused_key_gets_the_moments_of_any_new_client() -> None:
+    received = dict[int, set[str]]()
+
+    def record(message: Message, context: Context, call_next: object) -> Message:
+        names = message.content.array_records.get("moments", {})
+        received.setdefault(context.node_id, {name.split("/")[0] for name in names})
+        return call_next(message, context)
+
+    def replace_sites(round_: int, arrays: ArrayRecord) -> None:
+        grid.offline = set(grid.node_ids[2:] if round_ < 3 else grid.node_ids[:2])
+
+    configs = [{"partition-id": partition} for partition in (0, 1, 0, 3)]
+    app = federation.app([CompressionMod(), record])
+    grid = LoopbackGrid(app, 4, node_configs=configs)
+    strategy = make_strategy(moments=Moments(second_period=2))
+    federation.run(strategy, grid=grid, num_rounds=4, evaluate_fn=replace_sites)
+    reused, new = (received[node] for node in grid.node_ids[2:])
+    assert reused == new == {"first", "second", "steps"}
+
+
 def test_old_checkpoints_keep_error_feedback_for_moments() -> None:
     """Checkpoints of releases up to 0.3 do not name the error-feedback method."""
     means = MomentAverage("Compressed", COMPACT, None, 0)

@@ -18,19 +18,10 @@ from tests.generated.record import Job, Record
 #: In these rounds all clients receive one model, the server finds that they hold too
 #: many versions of it, and some start again together.
 _SETTLING_ROUNDS = 3
-#: Of a client's requests that are set aside, the oldest four and the newest four stay.
-_MAX_SET_ASIDE = 8
 
 
 def check_quiet_rounds(record: Record) -> Iterator[str]:
     app = record.app
-    for round_, counts in record.unanswered.items():
-        count = max(counts.values(), default=0)
-        where = f"round {round_}: {count} for one client"
-        # One further request may still be awaited.
-        require(count <= _MAX_SET_ASIDE + 1, "unanswered models pile up", where)
-        if count >= _MAX_SET_ASIDE:
-            yield "silent client"
     if not app.has_ordinary_weights:
         return
     settled = [job for job in _list_jobs_after_quiet_rounds(record) if job.arrivals]

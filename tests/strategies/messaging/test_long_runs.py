@@ -90,6 +90,44 @@ def test_the_oldest_and_the_newest_unanswered_requests_stay():
     assert [r.has_error() for r in replies] == 4 * [False] + 11 * [True] + 5 * [False]
 
 
+def leave_requests_behind(still_polls):
+    """Let one of two clients leave in each round; return the grid and the requests."""
+    nodes = Fleet(21)
+    grid = CompressedGrid(nodes)
+    ids = []
+    for round_, node in enumerate(nodes.node_ids[1:], 1):
+        nodes.offline = set(nodes.node_ids[1:]) - {node}
+        assert node in grid.get_node_ids()
+        ids += grid.push_messages(create_messages([node], round_))
+        with patch.object(nodes, "pull_messages", return_value=[]):
+            assert not grid.pull_messages(ids if still_polls else ids[-1:])
+    nodes.offline.clear()
+    return grid, ids
+
+
+@pytest.mark.parametrize(("still_polls", "num_lost"), [(False, 3), (True, 0)])
+def test_the_total_of_unanswered_requests_follows_the_fleet(still_polls, num_lost):
+    """Eight requests stay for each of two clients, and the last is still awaited."""
+    grid, ids = leave_requests_behind(still_polls)
+    errors = [reply.has_error() for id_ in ids for reply in grid.pull_messages([id_])]
+    assert errors == num_lost * [True] + (20 - num_lost) * [False]
+
+
+def test_departures_do_not_displace_the_request_of_a_connected_straggler():
+    nodes = Fleet(21)
+    grid = CompressedGrid(nodes)
+    ids = []
+    for round_, node in enumerate(nodes.node_ids, 1):
+        nodes.offline = set(nodes.node_ids[1:]) - {node}
+        assert node in grid.get_node_ids()
+        ids += grid.push_messages(create_messages([node], round_))
+        with patch.object(nodes, "pull_messages", return_value=[]):
+            assert not grid.pull_messages(ids[-1:])
+    nodes.offline.clear()
+    errors = [reply.has_error() for id_ in ids for reply in grid.pull_messages([id_])]
+    assert errors == [False] + 4 * [True] + 16 * [False]
+
+
 def push_now(grid, node, round_):
     """Push a message that is new by the grid's clock."""
     (message,) = create_messages([node], round_)

@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
-from fl_lowrank.strategies.nodes import registry
+from fl_lowrank.strategies.nodes import registry, simulated
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
@@ -100,6 +100,39 @@ def test_only_replays_make_a_proof_unnecessary(tmp_path, proof, replays, expecte
     nodes.connect(NEW)
     train(grid, NEW, 2)
     assert nodes.received[NEW] == [expected]
+
+
+@pytest.mark.parametrize(("is_clone", "expected"), [(False, "first"), (True, "delta")])
+def test_replays_after_a_resume_do_not_waive_the_proof(tmp_path, is_clone, expected):
+    nodes, path = Namesakes(tmp_path), tmp_path / "run.ckpt"
+    grid = CompressedGrid(nodes, checkpoint=path, replays=False)
+    train(grid, OLD, 1)
+    train(grid, OLD, 2)
+    grid.save()
+    if is_clone:
+        nodes.clone_folder()
+    nodes.connect(NEW)
+    train(CompressedGrid(nodes, resume=path, replays=True), NEW, 3)
+    assert nodes.received[NEW] == [expected]
+
+
+@pytest.mark.parametrize("num_nodes", [3, 20])
+def test_a_resumed_simulation_keeps_its_references(tmp_path, monkeypatch, num_nodes):
+    """Of the larger simulation, only 16 nodes register."""
+    monkeypatch.setattr(simulated.nodes_by_partition, "__defaults__", (17,))
+    path, received = tmp_path / "run.ckpt", []
+    app = app_of(shrink, [CompressionMod(memory=tmp_path / "state")])
+    for round_, resume in (1, None), (2, path):
+        nodes = LoopbackGrid(app, num_nodes, seed=round_)  # with new node IDs
+        nodes.on_request = lambda message: received.append(broadcast_in(message))
+        grid = CompressedGrid(nodes, checkpoint=path, resume=resume)
+        received.clear()
+        with logged() as lines:
+            grid.send_and_receive(create_messages(nodes.node_ids, round_))
+        grid.save()
+    assert received.count(None) == min(num_nodes, 16)
+    assert [describe(sent) for sent in received if sent] == num_nodes * ["delta"]
+    assert not any("could not prove" in line for line in lines)
 
 
 def test_a_proof_is_valid_for_one_node(tmp_path):

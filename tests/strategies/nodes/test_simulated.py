@@ -113,3 +113,22 @@ def test_flower_lists_simulated_nodes_in_the_order_of_their_partitions() -> None
     partitions = _register_nodes(NUM_NODES, factory)
     nodes = nodes_by_partition(InMemoryGrid(factory))
     assert [partitions[node] for node in nodes] == list(range(NUM_NODES))
+
+
+def test_an_error_before_a_registration_does_not_end_the_inference(monkeypatch) -> None:
+    monkeypatch.setattr("fl_lowrank.strategies.nodes.registry.RETRY_SECONDS", 0.0)
+    compress, is_starting = CompressionMod(), [True]
+
+    def mod(msg: Message, context: Context, call_next: ClientAppCallable) -> Message:
+        if is_starting[0]:
+            raise RuntimeError("not ready")
+        return compress(msg, context, call_next)
+
+    app = ClientApp(mods=[mod])
+    app.train()(lambda message, context: message)
+    grid, registry = LoopbackGrid(app, NUM_NODES), ClientRegistry()
+    with pytest.raises(ProtocolError):
+        registry.refresh(grid, FID, 10)
+    is_starting[0] = False
+    assert registry.refresh(grid, FID, 10) == grid.node_ids
+    assert len(count_requests(grid)) == NUM_REPRESENTATIVES

@@ -756,7 +756,7 @@ class Compressed(Strategy):
         # messages even before an evaluation, since the app may have no such function.
         ordered = OrderedGrid(
             grid,
-            run.state.registry,
+            run.state.registrar,
             run.state.feedback_state.run_id,
             settings.node_timeout,
             run.outbox.requests.timeout,

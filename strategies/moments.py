@@ -38,12 +38,14 @@ from fl_lowrank.research import moments
 from fl_lowrank.research.moments import FIRST, KEY, SECOND, STEPS, MomentsMessage
 from fl_lowrank.research.moments.settings import Moments as Moments
 from fl_lowrank.rng import Rng, stream
+from fl_lowrank.runtime.lazy_names import import_on_use
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 
 from .advice import Advice
 from .ledger import Ledger
 from .matching import MomentsRequest, PendingRequest
+from .messaging.client_table import ClientTable
 from .replies import ParsedReply
 
 #: Limit on the entries of a client's moments: per byte of the model, and the minimum
@@ -58,6 +60,10 @@ _MISSING = (
 _OLD = (
     f"%s: %s runs a release that cannot exchange moments{_RESTARTS}Upgrade fl-lowrank "
     "on that client"
+)
+# A strategy that was pickled before release 0.12 can contain these two classes.
+__getattr__ = import_on_use(
+    __name__, dict.fromkeys(("_Means", "_SentRequest"), ".moments:MomentsRequest")
 )
 
 
@@ -107,6 +113,8 @@ class MomentAverage:
         See `NormLimit`; each kind of moment has its own limit.
     seed : int
         Random seed for the compressors.
+    clients : ClientTable
+        Says which means each client has already.
     feedback_state : ServerFeedbackState
         Protocol state for first moments, separate from that of the model. It uses no
         error feedback: first moments are sent as differences from the received means,
@@ -116,21 +124,18 @@ class MomentAverage:
         The latest mean moments; empty before the first averaging.
     averaged : dict
         Round of the latest averaging, by kind of moment.
-    trained : dict
-        Last round in which each client participated. A client already has the means
-        that were computed before that round.
     """
 
     advice: Advice
     settings: Moments
     max_norm: float | None
     seed: int
+    clients: ClientTable = field(default_factory=ClientTable)
     feedback_state: ServerFeedbackState = field(
         default_factory=partial(ServerFeedbackState, Plain())
     )
     tensors: dict[str, Tensor] = field(default_factory=dict)
     averaged: dict[str, int] = field(default_factory=dict)
-    trained: dict[str, int] = field(default_factory=dict)
     _round: int = 0
     _model_bytes: int = 0
     _answers: list[_ClientMoments] = field(default_factory=list)
@@ -143,7 +148,11 @@ class MomentAverage:
             "memories": self.feedback_state.state_dict(),
             "tensors": self.tensors,
             "averaged": self.averaged,
-            "trained": self.trained,
+            "trained": {
+                client: entry.moments_round
+                for client, entry in self.clients.entries.items()
+                if entry.moments_round is not None
+            },
         }
 
     def load_state_dict(self, plain: Mapping[str, Any]) -> None:
@@ -155,7 +164,8 @@ class MomentAverage:
         )
         self.tensors = plain["tensors"]
         self.averaged = plain["averaged"]
-        self.trained = plain["trained"]
+        for client, round_ in plain["trained"].items():
+            self.clients.add_entry(client).moments_round = round_
 
     def attach_requests(
         self,
@@ -210,7 +220,7 @@ class MomentAverage:
                 )
                 raise SettingError(msg)
             # The client already has the means from before its last round.
-            last = self.trained.get(client)
+            last = self.clients.get_entry(client).moments_round
             kinds = tuple(
                 kind
                 for kind, round_ in self.averaged.items()
@@ -274,7 +284,8 @@ class MomentAverage:
         client = answer.pending.client
         num_examples = answer.num_examples
         sent = answer.pending.moments
-        self.trained[client] = self._round if sent is None else sent.round
+        entry = self.clients.get_entry(client)
+        entry.moments_round = self._round if sent is None else sent.round
         kinds = self.settings.averaged(self._round)
         # Clients do not store averaged moments, so if no new mean is computed they must
         # be sent the previous one again.

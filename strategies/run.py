@@ -44,6 +44,7 @@ from .ledger import Purpose
 from .loop import TrainingProgress
 from .matching import PendingRequest
 from .messaging.cached_downlink import CachedDownlink
+from .messaging.client_table import ReferenceView
 from .messaging.compressed_downlink import CompressedDownlink
 from .messaging.downlink_setting import check_codec
 from .messaging.in_flight import SentMessage
@@ -261,7 +262,10 @@ class Run:
             has_server_optimizer=settings.has_server_optimizer,
             has_adaptive_optimizer=settings.has_adaptive_optimizer,
         )
-        server = Downlink(requirements, exact, settings.seed, replays=self.replays)
+        references = ReferenceView(self.state.clients)
+        server = Downlink(
+            requirements, exact, settings.seed, self.replays, clients=references
+        )
         if settings.resume is not None and stored is not None:
             ReferenceFolder(settings.resume, settings.who).load(server, stored)
         return CompressedDownlink(
@@ -293,7 +297,9 @@ class Run:
     def cache_models_on_clients(self) -> None:
         """Omit a model that a client already has, if the downlink is uncompressed."""
         if self.compresses and not self.state.downlink.compresses:
-            self.state.downlink = CachedDownlink(self.state.uplink.exact)
+            self.state.downlink = CachedDownlink(
+                self.state.uplink.exact, self.state.clients
+            )
 
     def select_arrays(self, exact: Sequence[str], personal: Sequence[str]) -> None:
         """Replace the patterns of the lossless and of the personalized arrays."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -100,8 +100,9 @@ class Downlink:
         models that its client was not sent, so that more clients share an encoding.
     misses_replays : bool
         Whether replays would have saved many encodings of a model.
-    clients : dict
+    clients : MutableMapping
         What each client holds, by client key. The longest disconnected come first.
+        Whoever deletes a record calls `free_references`.
     max_connected : int
         The largest number of clients that were connected at once.
     deliveries : dict
@@ -117,7 +118,7 @@ class Downlink:
     replays: bool = False
     misses_replays: bool = False
     store: ReferenceStore = field(default_factory=ReferenceStore)
-    clients: dict[str, ClientRecord] = field(default_factory=dict)
+    clients: MutableMapping[str, ClientRecord] = field(default_factory=dict)
     max_connected: int = 0
     planner: DownlinkPlanner = field(default_factory=DownlinkPlanner)
     initial: InitialModel = field(default_factory=InitialModel)
@@ -125,7 +126,7 @@ class Downlink:
     deliveries: dict[str, Delivery] = field(default_factory=dict)
     slopes: Mapping[str, float] = field(default_factory=dict)
     _lossy: Layout = field(default_factory=dict)  # of the last model
-    _released_at: int = ZEROS  # the newest reference at the last release
+    _next_release: float = ZEROS  # once a reference has a larger ID
     _evicted: set[str] = field(default_factory=set)  # clients, for lack of room
     _num_returns: int = 0  # of such clients
 
@@ -237,7 +238,7 @@ class Downlink:
             path = self.store.find_path(record.held, record.sent)
             if path is None or any(r.id not in own[client] for r in path):
                 record.held = record.sent = ZEROS
-        self._free_references()
+        self.free_references()
 
     def create_current_codec(self) -> ModelCodec:
         """Return the codec that the spec string names for the last model's round."""
@@ -294,13 +295,14 @@ class Downlink:
         """
         self.max_connected = max(self.max_connected, len(connected))
         present = {c: self.clients.pop(c) for c in connected if c in self.clients}
-        newest_first = dict.fromkeys(r.sent for r in reversed(self.clients.values()))
+        absent = list(self.clients.items())
+        newest_first = dict.fromkeys(record.sent for _, record in reversed(absent))
         usable = [id_ for id_ in newest_first if self.store.can_continue(id_)]
         surplus = self._select_surplus([self.store.references[id_] for id_ in usable])
         kept = set(usable) - surplus
-        departed = [c for c, record in self.clients.items() if record.sent not in kept]
+        departed = [client for client, record in absent if record.sent not in kept]
         self._record_evicted(surplus)
-        self.clients |= present
+        self.clients.update(present)
         return departed
 
     def _select_surplus(self, references: Sequence[Reference]) -> set[int]:
@@ -325,13 +327,10 @@ class Downlink:
     def needs_proofs(self) -> bool:
         """Return whether a node that registers now may have a reference to prove."""
         references = self.store.references.values()
-        return not self._are_public(references) and bool(self.clients)
+        return not self._are_public(references) and any(self.clients)
 
-    def hand_over(self, client: str, proof: Proof) -> bool:
+    def hand_over(self, record: ClientRecord, proof: Proof) -> bool:
         """Let another node continue from a client's reference; False if it may not."""
-        record = self.clients.get(client)
-        if record is None:
-            return True
         stored = self.store.references
         revealed = [stored[id_] for id_ in (record.held, record.sent) if id_ in stored]
         revealed += self.store.find_path(record.held, record.sent) or []
@@ -350,24 +349,15 @@ class Downlink:
         """
         return self.replays and all(r.is_replayable for r in references)
 
-    def forget_clients(self, clients: Iterable[str]) -> None:
-        """Free the references of clients, who get a first message if they return."""
-        known = [client for client in clients if client in self.clients]
-        for client in known:
-            self.clients.pop(client, None)
-        if known:
-            self._free_references()
-
     def finish(self, sender: Sender) -> None:
         """Release the references that the messages of a sender have replaced."""
-        num_new = self.store.last_id - self._released_at
-        if num_new > _RELEASE_GROWTH * len(self.clients):
+        if self.store.last_id > self._next_release:
             # New clients may still be sent this model, one at a time. Their entry stays
             # unless the server would then store more references than it has clients.
             num_held = len({record.sent for record in self.clients.values()})
             has_room = num_held < max(len(self.clients), self.max_connected)
             entry = find_entry(sender) if has_room else None
-            self._free_references(sender.target, entry)
+            self.free_references(sender.target, entry)
 
     def withdraw_message(self, client: str) -> None:
         """Record that a client's next reply says nothing about what it holds."""
@@ -385,7 +375,7 @@ class Downlink:
             if len(self.deliveries) == _MAX_DELIVERIES:
                 self.deliveries = {}
             if not self.deliveries or not self.store.has_room(target.num_bytes):
-                self._free_references(target, needs_room=True)
+                self.free_references(target, needs_room=True)
             self.deliveries[key] = self._plan_delivery(target, codec, count, num_nodes)
         delivery = self.deliveries[key]
         patterns = Patterns(
@@ -460,7 +450,7 @@ class Downlink:
         served = max(len(self.activity.served), self.activity.num_served_before)
         return (num_nodes - served) / (CATCH_UP_RATIO * served)
 
-    def _free_references(
+    def free_references(
         self,
         target: Target | None = None,
         entry: Reference | None = None,
@@ -494,7 +484,7 @@ class Downlink:
             if not self.replays:
                 store.release_links(needed, self._list_unconfirmed(), max_bytes=0)
             return
-        self._released_at = store.last_id
+        self._next_release = store.last_id + _RELEASE_GROWTH * len(self.clients)
         size = target.num_bytes
         store.release_links(needed, self._list_unconfirmed(), _LINK_BUDGET * size)
 

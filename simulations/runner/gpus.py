@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -183,7 +184,7 @@ def _survey_cluster(address: str) -> list[Machine]:
     """Survey the nodes that offer GPUs, also those whose resources are in use."""
     import ray
 
-    ray.init(address, logging_level="ERROR", log_to_driver=False)
+    ray.init(address, logging_level=logging.ERROR, log_to_driver=False)
     survey: Any = ray.remote(num_cpus=0, max_calls=1)(_survey_node)
     tasks = []
     for node in ray.nodes():

@@ -351,7 +351,7 @@ class Inbox:
         run_state.ledger.add_arrays("up", answer.costs)
         if answer.pending.is_open:  # otherwise the key may have another owner by now
             masks = answer.corrections.iter_encoded_masks()
-            run_state.known_masks.record_reply(answer.pending.client, masks)
+            run_state.clients.record_masks(answer.pending.client, masks)
         run_state.advice.warn_of_harmful_rules(answer)
         run_state.advice.warn_of_error_floor(answer)
         spec = answer.pending.request.codec

@@ -27,6 +27,7 @@ from fl_lowrank.wire.requests import STYPE, TRAIN, Reply, Request
 
 from ..ledger import Direction, Ledger, MessageContext
 from ..matching import match_by_request_id
+from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 
 _POLL_SECONDS = 1.0
@@ -56,7 +57,8 @@ class RelayExchange:
         self._relay = relay
         self._timeout = timeout
         self._node_timeout = node_timeout
-        self.registry = ClientRegistry(who, "ConsensusMod", CONSENSUS_KEY)
+        self.registry = ClientRegistry(who)
+        self._registrar = Registrar(self.registry, "ConsensusMod", CONSENSUS_KEY)
         self._requests: dict[int, Request] = {}
         self._sent: dict[int, Message] = {}
         self._unmatched_clients: list[str] = []
@@ -104,7 +106,7 @@ class RelayExchange:
         found, unmatched = {}, list[str]()
         # Use a fraction of the timeout, so that one hanging node cannot exhaust it.
         wait = self._node_timeout / 4
-        for node in self.registry.refresh(grid, self._relay.run_id, wait):
+        for node in self._registrar.refresh(grid, self._relay.run_id, wait):
             key = self.registry.client_key(node)
             match = _PARTITION.fullmatch(key)
             if match and int(match[1]) < len(self._relay.clients):

@@ -20,6 +20,7 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.protocol_versions import RESENDS
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
 
+from ..nodes.node_record import parse_registration
 from ..run import Run
 
 #: Most clients that are asked at the same time, as in Flower's ``Server``.
@@ -60,12 +61,14 @@ def register_clients(
     present = connected.keys()
     seconds = min(timeout or TIMEOUT_MAX, run.settings.node_timeout, TIMEOUT_MAX)
     with run.lock:
-        due = registry.begin_registrations(dict.fromkeys(nodes), present)
+        due = registry.list_due(dict.fromkeys(nodes), present)
         new = {node: connected.get(node) for node in due}
         if not new:
             return
         run_id = run_state.feedback_state.run_id
         requests = {n: registry.create_request(n, run_id, seconds) for n in new}
+        for node in new:
+            registry.record_asked(node)
     answers = _ask(new, requests, seconds) if run.settings.registration else {}
     with run.lock:
         for node, proxy in new.items():
@@ -74,7 +77,11 @@ def register_clients(
                 registry.assume_registered(node)
             elif isinstance(answer, str):
                 log(WARNING, _FAILED, getattr(proxy, "cid", node), answer)
-            elif not registry.record_answer(node, answer, present):
+            elif (registration := parse_registration(answer)) is not None:
+                registry.record_claim(node, registration)
+                # A proxy is removed as soon as its client disconnects.
+                registry.settle_claims([node], present, alive=present)
+            else:
                 registry.exclude(node, str(answer.get(REFUSAL_KEY, _NOT_WRAPPED)))
             # A client that reconnects may have lost its reference. Before release 0.10
             # it cannot ask for the request again, and would miss the round.

@@ -8,8 +8,7 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cache
 
 from flwr.app import ArrayRecord
@@ -27,6 +26,7 @@ from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.refusals import Refusal
 
+from .client_table import ClientTable
 from .plain_downlink import Batch, Costs, PlainDownlink, list_plain_costs, replace_model
 
 #: Writing a model to disk takes at most 10% of the time of downloading it. Caching thus
@@ -42,17 +42,15 @@ class CachedDownlink(PlainDownlink):
     ----------
     exact : tuple of str
         Name patterns of the arrays that are sent losslessly.
-    held : dict
-        Fingerprint and form of each client's cached model, by client key.
+    clients : ClientTable
+        Holds the `CachedModel` of each client.
     fraction : float
         Fraction of all nodes that were sampled for training in the last round.
     """
 
     exact: tuple[str, ...]
-    held: dict[str, object] = field(default_factory=dict)
+    clients: ClientTable
     fraction: float = 0.0
-    _unanswered: dict[str, object] = field(default_factory=dict)
-    _backoffs: dict[str, StateBackoff] = field(default_factory=dict)
 
     def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
         """See `PlainDownlink`."""
@@ -60,7 +58,8 @@ class CachedDownlink(PlainDownlink):
 
     def send(self, batch: Batch, completed_rounds: int) -> Costs:
         """Ask evaluating clients to cache their model, and omit it if it is cached."""
-        self._unanswered = {}
+        for entry in self.clients.entries.values():
+            entry.cache.sent = None
         if batch.trains:
             self.fraction = len(batch.pending) / max(batch.num_nodes, 1)
         should_cache = not batch.trains and self.fraction >= MIN_PARTICIPATION
@@ -69,48 +68,44 @@ class CachedDownlink(PlainDownlink):
         for client, pending in batch.pending.items():
             if len(pending.sent.records) != 1:
                 continue
-            if (backoff := self._backoffs.get(client)) and backoff.pause > 0:
-                backoff.record_message()
+            cached = self.clients.get_entry(client).cache
+            if cached.backoff.pause > 0:
+                cached.backoff.record_message()
                 continue
-            if not should_cache and client not in self.held:
+            if not should_cache and cached.held is None:
                 continue  # without reading the model for its fingerprint
             key, full, short = build_records(pending.sent)
-            if self.held.get(client) == key:
+            if cached.held == key:
                 replace_model(batch.messages[client], short)
-                self._unanswered[client] = key
+                cached.sent = key
                 costs[client] = [cost._replace(size_bytes=0) for cost in costs[client]]
             elif should_cache:
                 replace_model(batch.messages[client], full)
-                self._unanswered[client] = key
+                cached.sent = key
         return costs
 
     def record_reply(self, client: str) -> None:
         """Record that a client has replied, and so has cached the model it was sent."""
-        if client in self._unanswered:
-            if self.held.get(client) == self._unanswered[client]:  # it used its cache
-                self._backoffs.pop(client, None)
-            self.held[client] = self._unanswered.pop(client)
+        cached = self.clients.get_entry(client).cache
+        if cached.sent is not None:
+            if cached.held == cached.sent:  # it used its cache
+                cached.backoff = StateBackoff()
+            cached.held, cached.sent = cached.sent, None
 
     def record_refusal(self, client: str, refusal: Refusal) -> bool:
         """Record that a client rejected its message; return whether it had a cache.
 
         The client's next message contains the full model.
         """
-        self._unanswered.pop(client, None)
-        if self.held.pop(client, None) is None:
-            return False
-        self._backoffs.setdefault(client, StateBackoff()).record_miss()
-        return True
-
-    def forget_clients(self, clients: Iterable[str]) -> None:
-        """See `PlainDownlink`."""
-        for client in clients:
-            self.held.pop(client, None)
-            self._backoffs.pop(client, None)
-            self._unanswered.pop(client, None)
+        cached = self.clients.get_entry(client).cache
+        had_model = cached.held is not None
+        cached.held = cached.sent = None
+        if had_model:
+            cached.backoff.record_miss()
+        return had_model
 
     def _build_records(self, model: Model) -> tuple[object, ArrayRecord, ArrayRecord]:
-        """Return a model's entry in `held`, its full record and its short record."""
+        """Return a model's fingerprint and form, and its full and short records."""
         target = Target(model, self.exact, Capabilities(FIRST))
         data, bits = encode_exact(target.exact_tensors)
         sent = Broadcast(fingerprint(target.tensors), num_bytes(model.layout))

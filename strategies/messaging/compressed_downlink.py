@@ -8,6 +8,7 @@ from typing import Any
 
 from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
+from fl_lowrank.downlink.client_record import ClientRecord
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.downlink.server import Downlink
@@ -186,13 +187,13 @@ class CompressedDownlink(PlainDownlink):
         """See `PlainDownlink`."""
         return self.server.needs_proofs()
 
-    def hand_over(self, client: str, proof: Proof) -> bool:
+    def hand_over(self, record: ClientRecord, proof: Proof) -> bool:
         """See `PlainDownlink`."""
-        return self.server.hand_over(client, proof)
+        return self.server.hand_over(record, proof)
 
-    def forget_clients(self, clients: Iterable[str]) -> None:
+    def free_references(self) -> None:
         """See `PlainDownlink`."""
-        self.server.forget_clients(clients)
+        self.server.free_references()
 
     def stop_replays(self) -> None:
         """See `PlainDownlink`."""

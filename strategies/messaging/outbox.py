@@ -290,7 +290,7 @@ class Outbox:
                 pending,
                 sent=pending.sent if base is None else base,
                 needs_individual_update=individually,
-                known_masks=state.known_masks.by_client.get(pending.client, {}),
+                known_masks=state.clients.get_entry(pending.client).masks.by_digest,
                 tightened=tightened,
             )
             completed.append(pending)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from flwr.app import ArrayRecord, Message, RecordDict
 
+from fl_lowrank.downlink.client_record import ClientRecord
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.flower.arrays import Model, SentModel
@@ -97,12 +98,12 @@ class PlainDownlink:
         """Return whether a node that registers now may have a reference to prove."""
         return False
 
-    def hand_over(self, client: str, proof: Proof) -> bool:
+    def hand_over(self, record: ClientRecord, proof: Proof) -> bool:
         """Let another node continue from a client's model; False if it may not."""
         return False
 
-    def forget_clients(self, clients: Iterable[str]) -> None:
-        """Free what the server stores for some clients."""
+    def free_references(self) -> None:
+        """Free the references that no client's entry needs any more."""
 
     def stop_replays(self) -> None:
         """From now on, reveal to each client only the models that it is sent."""

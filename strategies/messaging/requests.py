@@ -136,7 +136,7 @@ class RequestBuilder:
         weight = state.feedback_state.client_weight(
             client, individually=request.needs_individual_update
         )
-        masks = " ".join(state.known_masks.by_client.get(client, ()))
+        masks = " ".join(state.clients.get_entry(client).masks.by_digest)
         request = replace(request, weight=weight, known_masks=masks)
         if client.startswith("node-"):
             # Node IDs are random, so a seed from this key would differ between runs.

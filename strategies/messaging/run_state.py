@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from logging import INFO, WARNING
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from flwr.app import ArrayRecord, Message
 
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
@@ -15,7 +16,6 @@ from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.flower.arrays import Model, record_of_views
 from fl_lowrank.flower.internals import log
-from fl_lowrank.model.known_masks import KnownMasks
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
@@ -25,10 +25,12 @@ from ..aggregation.clipping import ClippingBound
 from ..ledger import Direction, Ledger, MessageContext
 from ..matching import RequestState
 from ..nodes.client_names import resolve_client_names
+from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 from ..recovery import Recovery
 from ..settings import Settings
 from ..value_sizes import measure_content
+from .client_table import ClientEntry, ClientTable
 from .in_flight import InFlight, SentMessage
 from .plain_downlink import PlainDownlink
 from .precision_policy import PrecisionPolicy
@@ -65,12 +67,10 @@ class RunState:
         The messages that await a reply; no checkpoint holds them.
     feedback_state : ServerFeedbackState
         The server side of error feedback; set by `begin`.
-    registry : ClientRegistry
-        The client keys and capabilities of the nodes.
-    owners : dict
-        The node to which each client's reference, masks and open request belong.
-    known_masks : KnownMasks
-        The masks that clients need not send again.
+    registry, registrar
+        The client keys and capabilities of the nodes, and what asks the nodes for them.
+    clients : ClientTable
+        What each client holds, and which node owns its key.
     moment_average : MomentAverage, optional
         Averages the clients' optimizer moments.
     limit : NormLimit
@@ -97,9 +97,9 @@ class RunState:
         self.downlink = PlainDownlink()
         self.precision = PrecisionPolicy(self.advice, settings.is_private)
         self.in_flight = InFlight()
-        self.registry = ClientRegistry(settings.who, asks=settings.registration)
-        self.owners: dict[str, int] = {}
-        self.known_masks = KnownMasks()
+        self.registry = ClientRegistry(settings.who)
+        self.registrar = Registrar(self.registry, asks=settings.registration)
+        self.clients = ClientTable()
         self.moment_average: MomentAverage | None = None
         self.limit = NormLimit(settings.max_norm)
         self.clipping = ClippingBound()
@@ -120,7 +120,11 @@ class RunState:
             from ..moments import MomentAverage
 
             self.moment_average = MomentAverage(
-                self.advice, settings.moments, self.limit.factor, settings.seed
+                self.advice,
+                settings.moments,
+                self.limit.factor,
+                settings.seed,
+                self.clients,
             )
             # One run ID for both, because clients store their state by run.
             self.moment_average.feedback_state.run_id = feedback_state.run_id
@@ -129,16 +133,23 @@ class RunState:
         """Return the state for a checkpoint, except that of the downlink."""
         self._average_moments()
         moments = self.moment_average
+        entries = self.clients.entries.items()
+        owners = {c: entry.owner for c, entry in entries if entry.owner is not None}
+        masks = {
+            client: [np.frombuffer(x, np.uint8) for x in entry.masks.by_digest.values()]
+            for client, entry in entries
+            if entry.masks.by_digest
+        }
         return {
             "feedback": str(self.feedback_state.feedback),
             "book": self.feedback_state.state_dict(),
             "ledger": self.ledger.plain(),
             "averages": self.averages_statistics,
             "recovery": self.recovery.state_dict(list(self.uplink.exact)),
-            "masks": self.known_masks.state_dict(),
+            "masks": masks,
             "moments": None if moments is None else moments.state_dict(),
             "nodes": self.registry.state_json(),
-            "owners": json.dumps(self.owners),
+            "owners": json.dumps(owners),
             "clipping": self.clipping.save_bounds(),
             **self.precision.state_dict(),
         }
@@ -147,12 +158,15 @@ class RunState:
         """Restore all parts except the two that `begin` has been given."""
         self.ledger = Ledger.resumed(stored["ledger"])
         if "owners" in stored:  # before release 0.11, nodes must register with a proof
-            self.owners = json.loads(stored["owners"])
+            for client, node in json.loads(stored["owners"]).items():
+                self.clients.add_entry(client).owner = node
             self.registry.load_state_json(stored["nodes"])
         self.averages_statistics = stored["averages"]
         self.clipping.load_bounds(stored["clipping"])
         self.precision.load_state_dict(stored)
-        self.known_masks = KnownMasks.from_state_dict(stored["masks"])
+        for client, masks in stored["masks"].items():
+            self.clients.add_entry(client)
+            self.clients.record_masks(client, map(bytes, masks))
         if stored["recovery"] is not None:
             self.recovery.load_state_dict(
                 self.advice.who, stored["recovery"], list(self.uplink.exact)
@@ -208,46 +222,39 @@ class RunState:
     def assign_owners(self, recipients: Mapping[str, int]) -> None:
         """Give each client key to the node that is about to be sent a message.
 
-        Any node can report any key. A new owner therefore inherits nothing that could
-        reveal its predecessor's models, except a reference that it holds already.
+        Any node can report any key. A new owner therefore gets a new entry, and
+        inherits only what it has shown that it holds.
         """
-        new = {c: node for c, node in recipients.items() if self.owners.get(c) != node}
+        table = self.clients
+        new = {c: n for c, n in recipients.items() if table.get_entry(c).owner != n}
         if not new:
             return
         self.overtake_requests(self.in_flight.list_sent_to_others(new))
-        heirs = set[str]()
-        for client, node in new.items():
-            if self.downlink.hand_over(client, self.registry.get_proof(node)):
-                heirs.add(client)
-            elif client in self.owners and self.downlink.compresses:
-                self.advice.warn_once(_NO_PROOF, client)
-        if passed := [client for client in new if client in self.owners]:
+        if passed := [c for c in new if table.get_entry(c).owner is not None]:
             log(INFO, _NEW_OWNER, self.advice.who, format_names(passed))
-        trained = {} if self.moment_average is None else self.moment_average.trained
-        kept = {
-            client: trained[client]
-            for client, node in new.items()
-            if client in trained and self.registry.get_proof(node).is_simulated
-        }
-        self.end_clients(new, heirs)
-        trained |= kept
-        self.owners |= new
+        has_lost_references = False
+        for client, node in new.items():
+            entry = ClientEntry(owner=node)
+            former = table.replace_entry(client, entry)
+            proof = self.registry.get_proof(node)
+            if proof.is_simulated:
+                entry.moments_round = former.moments_round
+            if former.reference is None:
+                continue
+            if self.downlink.hand_over(former.reference, proof):
+                entry.reference = former.reference
+                continue
+            has_lost_references = True
+            if former.owner is not None:
+                self.advice.warn_once(_NO_PROOF, client)
+        if has_lost_references:
+            self.downlink.free_references()
 
-    def end_clients(
-        self, clients: Collection[str], heirs: Collection[str] = ()
-    ) -> None:
-        """End all that the server remembers about what some clients hold.
-
-        A client's state ends when the client has been away too long, is evicted, or has
-        a new owner. That costs only bytes: its residual stays valid. The references of
-        the ``heirs`` have been handed over, and stay too.
-        """
-        for client in clients:
-            self.owners.pop(client, None)
-            self.known_masks.forget(client)
-            if self.moment_average is not None:
-                self.moment_average.trained.pop(client, None)
-        self.downlink.forget_clients([c for c in clients if c not in heirs])
+    def end_clients(self, clients: Iterable[str]) -> None:
+        """Delete the entries of clients that are evicted, or away for too long."""
+        ended = [self.clients.remove_entry(client) for client in clients]
+        if any(entry.reference is not None for entry in ended):
+            self.downlink.free_references()
 
     def evict(self, names: str | Iterable[object]) -> None:
         """Remove clients from the feedback state; they restart from a zero state.

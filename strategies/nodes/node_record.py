@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -27,9 +28,22 @@ class Registration(NamedTuple):
     proof: bytes = b""
 
 
+class NodeState(Enum):
+    """Where a node is in its registration."""
+
+    #: The node has no open request. It is new, or its last request has failed.
+    NEW = auto()
+    #: A request awaits its answer.
+    ASKED = auto()
+    #: The node has answered with a key that another connected node still holds.
+    WAITING = auto()
+    #: The node has a client key.
+    REGISTERED = auto()
+
+
 @dataclass
 class NodeRecord:
-    """A node, from its first registration request on.
+    """A node, from its first request on; only `ClientRegistry` changes the record.
 
     Attributes
     ----------
@@ -45,8 +59,9 @@ class NodeRecord:
         The time of the last registration request, if any, and the number of requests.
     request_ids : set of str
         The message IDs of the unanswered registration requests.
-    claim, claimed_at
-        A registration whose key a connected node still holds, and its time of arrival.
+    claim, claimed_at, has_waited
+        A registration that has not been granted yet, its time of arrival, and whether
+        the log has said that the node waits.
     error : str, optional
         What the node has sent in place of a registration.
     started_at : str, optional
@@ -64,41 +79,23 @@ class NodeRecord:
     request_ids: set[str] = field(default_factory=set)
     claim: Registration | None = None
     claimed_at: float = 0.0
+    has_waited: bool = False
     error: str | None = None
     started_at: str | None = None
     saved_key: str | None = None
 
     @property
-    def is_pending(self) -> bool:
-        """Whether the registration waits for the node's answer, or for its key."""
-        return self.key is None and (bool(self.request_ids) or self.claim is not None)
+    def state(self) -> NodeState:
+        """Where the node is in its registration."""
+        if self.key is not None:
+            return NodeState.REGISTERED
+        if self.claim is not None:
+            return NodeState.WAITING
+        return NodeState.ASKED if self.request_ids else NodeState.NEW
 
     def was_asked_after(self, moment: float) -> bool:
         """Return whether the last registration request is newer than a time."""
         return self.asked_at is not None and self.asked_at > moment
-
-    def record_start(self, started_at: str | None) -> None:
-        """Record the start time that the SuperLink lists for the node."""
-        if started_at != self.started_at:  # a restarted node has lost its messages
-            self.request_ids.clear()
-        elif self.saved_key is not None:
-            self.key = self.saved_key
-        self.saved_key = None
-        self.started_at = started_at
-
-    def register(self, key: str, registration: Registration) -> None:
-        """Store a registration under the key that the server has assigned."""
-        self.key = key
-        self.error = None
-        self.capabilities = registration.capabilities
-        self.proof = self.proof._replace(answer=registration.proof)
-
-    def restart_registration(self) -> None:
-        """Unregister the node, and make it due for a request at once."""
-        self.key = None
-        self.asked_at = None
-        self.tries = 0
-        self.error = None
 
 
 def parse_registration(record: Mapping[str, object]) -> Registration | None:

@@ -14,7 +14,7 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.rng import Rng
 
 from .. import overrides
-from .registry import ClientRegistry
+from .registration import Registrar
 from .waiting import ForwardingGrid
 
 
@@ -43,8 +43,8 @@ class OrderedGrid(ForwardingGrid):
     ----------
     grid : Grid
         Connection to the nodes.
-    registry : ClientRegistry
-        Maps nodes to client keys.
+    registrar : Registrar
+        Registers the nodes.
     run_id : bytes
         ID of the run.
     wait : float
@@ -61,13 +61,13 @@ class OrderedGrid(ForwardingGrid):
     def __init__(
         self,
         grid: Grid,
-        registry: ClientRegistry,
+        registrar: Registrar,
         run_id: bytes,
         wait: float,
         round_timeout: float | None = None,
     ) -> None:
         super().__init__(grid)
-        self._registry = registry
+        self._registrar = registrar
         self._run_id = run_id
         self._wait, self._round_timeout = wait, round_timeout
         self._message_type = MessageType.TRAIN
@@ -84,7 +84,7 @@ class OrderedGrid(ForwardingGrid):
             seconds = max(self._deadline - time.monotonic(), 0.0)
             wait = min(self._wait / 4, seconds)
             try:
-                nodes = self._registry.refresh(
+                nodes = self._registrar.refresh(
                     self._grid,
                     self._run_id,
                     wait,
@@ -100,7 +100,7 @@ class OrderedGrid(ForwardingGrid):
                 f"Compressed: waited {self._wait:.0f} s for enough nodes to connect, "
                 f"found {len(nodes)}; start more nodes or lower min_available_nodes"
             )
-            silent = self._registry.describe_silent_nodes(self._grid.get_node_ids())
+            silent = self._registrar.describe_silent_nodes(self._grid.get_node_ids())
             if silent:
                 msg = (
                     f"Compressed: waited {self._wait:.0f} s for enough clients, "
@@ -145,9 +145,9 @@ class OrderedGrid(ForwardingGrid):
 
     def _register_recipients(self, messages: list[Message]) -> None:
         """Register the nodes of a strategy that knows them without listing them."""
-        registry = self._registry
+        registry = self._registrar.registry
         if not all(registry.is_registered(m.metadata.dst_node_id) for m in messages):
-            registry.refresh(
+            self._registrar.refresh(
                 self._grid,
                 self._run_id,
                 self._wait / 4,

@@ -13,6 +13,7 @@ from fl_lowrank.flower.coalescing import KEY, coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import Mod
 from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.research.consensus import CONSENSUS_KEY
+from fl_lowrank.strategies.nodes.registration import Registrar
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
@@ -33,8 +34,8 @@ def app_with(*mods: Mod) -> ClientApp:
 
 
 def capabilities_of(app: ClientApp, key: str = REQUEST_KEY) -> Capabilities:
-    registry = ClientRegistry("test", key=key)
-    (node,) = registry.refresh(LoopbackGrid(app, 1), bytes(16), 1.0)
+    registry = ClientRegistry("test")
+    (node,) = Registrar(registry, key=key).refresh(LoopbackGrid(app, 1), bytes(16), 1.0)
     return registry.capabilities(node)
 
 

@@ -28,8 +28,11 @@ def find_failure(fault: dict[str, str] | None, count: int) -> str | None:
     with tempfile.TemporaryDirectory() as copy:
         for folder in _FOLDERS:
             shutil.copytree(ROOT / folder, Path(copy, folder))
+        shutil.copy(ROOT / "pyproject.toml", copy)
         if fault is not None:
             Path(copy, fault["file"]).write_text(insert_fault(fault), "utf-8")
+        if fault is not None and "tests" in fault:
+            return _find_failed_test(fault["tests"], copy)
         options = f"--count {count} --seed faults --no-shrink --exitfirst".split()
         command = [sys.executable, "-m", "tests.generated", *options]
         output = subprocess.run(
@@ -38,6 +41,12 @@ def find_failure(fault: dict[str, str] | None, count: int) -> str | None:
     (num_apps,) = re.findall(r"^(\d+) federations", output, re.MULTILINE)
     kinds = re.findall(r"^FAILED \d+ times: (.*)", output, re.MULTILINE)
     return f"{kinds[0]}, within {num_apps} federations" if kinds else None
+
+
+def _find_failed_test(path: str, copy: str) -> str | None:
+    command = [sys.executable, "-m", "pytest", "-q", "--exitfirst", "-m", "", path]
+    output = subprocess.run(command, cwd=copy, capture_output=True, text=True).stdout
+    return next(iter(re.findall(r"^FAILED (\S+)", output, re.MULTILINE)), None)
 
 
 def main() -> None:

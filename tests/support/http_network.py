@@ -16,7 +16,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, NodeInfo, Run
 from fl_lowrank.strategies import asynchronous
-from fl_lowrank.strategies.nodes import registry, waiting
+from fl_lowrank.strategies.nodes import registration, registry, waiting
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
 from tests.support.small_runs import LR, initial_arrays, quadratic_app
@@ -66,6 +66,7 @@ class Network:
         # Flower stamps messages with the real time.
         of_messages = SimpleNamespace(**vars(clock) | {"time": time.time})
         monkeypatch.setattr(registry, "time", of_messages)
+        monkeypatch.setattr(registration, "time", of_messages)
         monkeypatch.setattr(asynchronous, "time", of_messages)
         monkeypatch.setattr(sys.modules[HTTP_GRID_MODULE], "time", clock)
 

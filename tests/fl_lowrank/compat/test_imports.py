@@ -114,6 +114,7 @@ def test_released_command_runs():
     [
         ("downlink.message", "Link", "StoredDelta"),
         ("strategies.links.run_state", "RunState", "RunState"),
+        ("strategies.moments", "_SentRequest", "MomentsRequest"),
     ],
 )
 def test_class_in_an_earlier_pickle_is_found(module, old, current):

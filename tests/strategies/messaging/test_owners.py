@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
-from fl_lowrank.strategies.nodes import registry, simulated
+from fl_lowrank.strategies.nodes import registration, simulated
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
@@ -88,9 +88,9 @@ def test_a_new_node_needs_the_last_reference(tmp_path, cloned_after, expected, r
 def test_only_replays_make_a_proof_unnecessary(tmp_path, proof, replays, expected):
     def replace_proof(message, context, call_next):
         reply = call_next(message, context)
-        registration = reply.content.config_records.get(REQUEST_KEY, {})
-        if registration.pop(PROOF_KEY, None) and proof is not None:
-            registration[PROOF_KEY] = proof
+        answer = reply.content.config_records.get(REQUEST_KEY, {})
+        if answer.pop(PROOF_KEY, None) and proof is not None:
+            answer[PROOF_KEY] = proof
         return reply
 
     nodes = Namesakes(tmp_path, [replace_proof])
@@ -140,11 +140,11 @@ def test_a_proof_is_valid_for_one_node(tmp_path):
 
     def repeat_proof(message, context, call_next):
         reply = call_next(message, context)
-        registration = reply.content.config_records.get(REQUEST_KEY, {})
-        if PROOF_KEY in registration:
-            proofs.append(registration[PROOF_KEY])
+        answer = reply.content.config_records.get(REQUEST_KEY, {})
+        if PROOF_KEY in answer:
+            proofs.append(answer[PROOF_KEY])
         elif proofs:
-            registration[PROOF_KEY] = proofs[0]
+            answer[PROOF_KEY] = proofs[0]
         return reply
 
     nodes = Namesakes(tmp_path, [repeat_proof])
@@ -204,7 +204,7 @@ def test_the_log_names_the_key_of_a_late_twin_at_once(tmp_path):
 
 
 def test_twins_do_not_end_a_resumed_run(tmp_path, monkeypatch):
-    monkeypatch.setattr(registry, "needs_liveness_polling", lambda grid: True)
+    monkeypatch.setattr(registration, "needs_liveness_polling", lambda grid: True)
     nodes = Namesakes(tmp_path)
     nodes.get_nodes = lambda: [
         SimpleNamespace(node_id=n, last_activated_at="once")
@@ -221,7 +221,7 @@ def test_twins_do_not_end_a_resumed_run(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("is_deployed", [False, True])
 def test_registration_is_off_or_the_log_says_why(tmp_path, monkeypatch, is_deployed):
-    monkeypatch.setattr(registry, "is_deployed", lambda: is_deployed)
+    monkeypatch.setattr(registration, "is_deployed", lambda: is_deployed)
     grid = CompressedGrid(Namesakes(tmp_path), registration=False)
     with logged() as lines:
         train(grid, OLD, 1)

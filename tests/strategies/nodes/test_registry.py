@@ -17,6 +17,7 @@ from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.nodes import registry as registry_module
 from fl_lowrank.strategies.nodes.node_record import Registration
+from fl_lowrank.strategies.nodes.registration import Registrar
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.tools.testing import (
     LOST,
@@ -44,8 +45,9 @@ def grid_of(num_nodes: int, **options: object) -> LoopbackGrid:
 def test_nodes_are_asked_once_and_ordered_by_their_key() -> None:
     grid = grid_of(12)
     registry = ClientRegistry()
+    registrar = Registrar(registry)
     for _ in range(3):
-        assert registry.refresh(grid, FID, 10.0) == grid.node_ids
+        assert registrar.refresh(grid, FID, 10.0) == grid.node_ids
     assert sorted(requested_nodes(grid)) == list(range(12))
     assert [registry.client_key(n) for n in grid.node_ids[:3]] == [
         "partition-0",
@@ -59,7 +61,8 @@ def test_a_node_without_a_partition_is_known_by_its_id() -> None:
     grid = grid_of(1, node_configs=[{}])
     del grid.contexts[grid.node_ids[0]].node_config["partition-id"]
     registry = ClientRegistry()
-    registry.refresh(grid, FID, 10.0)
+    registrar = Registrar(registry)
+    registrar.refresh(grid, FID, 10.0)
     assert registry.client_key(grid.node_ids[0]) == f"node-{grid.node_ids[0]}"
 
 
@@ -67,10 +70,10 @@ def test_late_node_is_registered() -> None:
     grid = grid_of(3)
     late = grid.node_ids[1]
     grid.offline.add(late)
-    registry = ClientRegistry()
-    assert registry.refresh(grid, FID, 10.0) == [grid.node_ids[0], grid.node_ids[2]]
+    registrar = Registrar(ClientRegistry())
+    assert registrar.refresh(grid, FID, 10.0) == [grid.node_ids[0], grid.node_ids[2]]
     grid.offline.clear()
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids
     assert requested_nodes(grid).count(1) == 1
 
 
@@ -78,9 +81,10 @@ def test_a_restarted_node_keeps_its_key_under_a_new_id() -> None:
     """An unauthenticated SuperNode gets a new node id at each start."""
     first = grid_of(3, seed=1)
     registry = ClientRegistry()
-    registry.refresh(first, FID, 10.0)
+    registrar = Registrar(registry)
+    registrar.refresh(first, FID, 10.0)
     second = grid_of(3, node_ids=[*first.node_ids[:2], 12345])
-    assert registry.refresh(second, FID, 10.0) == second.node_ids
+    assert registrar.refresh(second, FID, 10.0) == second.node_ids
     assert registry.client_key(12345) == "partition-2"
     assert requested_nodes(second) == [2]
     # If the old ID reappears, it has no key until it registers again.
@@ -93,20 +97,22 @@ def test_node_that_restarts_before_its_failure_is_detected_keeps_its_key() -> No
     back = grid.node_ids[3]  # node 0 after its restart
     grid.offline.add(back)
     registry = ClientRegistry()
-    registry.refresh(grid, FID, 10.0)
+    registrar = Registrar(registry)
+    registrar.refresh(grid, FID, 10.0)
     grid.offline.clear()
     grid.faults = ScriptedFaults({(3, 0): Fault(reply=())})  # the old ID is silent
-    nodes = registry.refresh(grid, FID, 10.0)
+    nodes = registrar.refresh(grid, FID, 10.0)
     assert nodes == [back, *grid.node_ids[1:3]]
     assert registry.client_key(back) == "partition-0"
-    assert registry.refresh(grid, FID, 10.0) == nodes
+    assert registrar.refresh(grid, FID, 10.0) == nodes
     assert grid.exchange == 3  # the dead node is not retried yet
 
 
 def test_duplicate_keys_are_disambiguated() -> None:
     grid = grid_of(3, node_configs=[{}, {}, {"partition-id": 0}])
     registry = ClientRegistry()
-    nodes = registry.refresh(grid, FID, 10.0)
+    registrar = Registrar(registry)
+    nodes = registrar.refresh(grid, FID, 10.0)
     assert sorted(nodes) == sorted(grid.node_ids)
     keys = {registry.client_key(n) for n in nodes}
     assert len(keys) == 3
@@ -118,14 +124,14 @@ def test_nodes_that_do_not_answer_are_asked_again_after_a_while(
 ) -> None:
     faults = ScriptedFaults({(1, 1): Fault(reply=()), (2, 1): Fault(offline=True)})
     grid = grid_of(3, faults=faults)
-    registry = ClientRegistry()
+    registrar = Registrar(ClientRegistry())
     others = [grid.node_ids[0], grid.node_ids[2]]
-    assert registry.refresh(grid, FID, 10.0) == others
-    assert registry.refresh(grid, FID, 10.0) == others
+    assert registrar.refresh(grid, FID, 10.0) == others
+    assert registrar.refresh(grid, FID, 10.0) == others
     assert grid.exchange == 1  # not asked so soon
     monkeypatch.setattr(registry_module, "RETRY_SECONDS", 0.0)
-    assert registry.refresh(grid, FID, 10.0) == others
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids
+    assert registrar.refresh(grid, FID, 10.0) == others
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids
     assert grid.exchange == 3
 
 
@@ -147,11 +153,11 @@ def test_requests_to_a_silent_node_back_off(
 
     monkeypatch.setattr(grid, "send_and_receive", send_and_receive)
     monkeypatch.setattr(registry_module.time, "monotonic", lambda: now)
-    registry = ClientRegistry()
+    registrar = Registrar(ClientRegistry())
     others = [grid.node_ids[0], grid.node_ids[2]]
     for _ in range(3600):  # one hour, plus the time spent waiting
         for _ in range(2):  # as Flower's sampling does
-            assert registry.refresh(grid, FID, 150.0) == others
+            assert registrar.refresh(grid, FID, 150.0) == others
         now += 1.0
     assert waits[:3] == [150.0, 30.0, 30.0]
     assert len(waits) <= 9
@@ -170,9 +176,9 @@ def test_slow_clients_register_through_late_replies(
         return []
 
     monkeypatch.setattr(grid, "send_and_receive", send_and_receive)
-    registry = ClientRegistry()
-    assert registry.refresh(grid, FID, 10.0) == []
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids
+    registrar = Registrar(ClientRegistry())
+    assert registrar.refresh(grid, FID, 10.0) == []
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids
     assert ttls == [3600.0] * 2  # each was asked once
 
 
@@ -193,7 +199,7 @@ def test_release_of_a_client_is_logged(version: str, level: int, named: str) -> 
     grid = grid_of(1)
     grid.client_app = quadratic_app([other, CompressionMod()])
     with logged() as lines:
-        ClientRegistry().refresh(grid, FID, 10.0)
+        Registrar(ClientRegistry()).refresh(grid, FID, 10.0)
     assert any(line.endswith(f"runs fl-lowrank {named}") for line in lines)
 
 
@@ -201,7 +207,7 @@ def test_no_registration_at_all_is_an_error() -> None:
     grid = grid_of(2)
     grid.client_app = quadratic_app([])
     with pytest.raises(ProtocolError, match="none of 2 nodes registered"):
-        ClientRegistry().refresh(grid, FID, 10.0)
+        Registrar(ClientRegistry()).refresh(grid, FID, 10.0)
 
 
 @pytest.mark.parametrize("kind", ["train.fit", "evaluate", "query.size"])
@@ -211,14 +217,14 @@ def test_registration_uses_the_message_type_of_the_app(kind: str) -> None:
     category, _, action = kind.partition(".")
     getattr(app, category)(*[action] if action else [])(lambda message, _: message)
     grid = LoopbackGrid(app, 3)
-    registry = ClientRegistry()
+    registrar = Registrar(ClientRegistry())
     with pytest.raises(ProtocolError, match="none of 3 nodes registered"):
-        registry.refresh(grid, FID, 10.0)
+        registrar.refresh(grid, FID, 10.0)
     grid.offline.add(grid.node_ids[2])
-    assert registry.refresh(grid, FID, 10.0, kind) == grid.node_ids[:2]
+    assert registrar.refresh(grid, FID, 10.0, kind) == grid.node_ids[:2]
     grid.offline.clear()
     # The registry remembers the type that worked.
-    assert registry.refresh(grid, FID, 10.0, "train.other") == grid.node_ids
+    assert registrar.refresh(grid, FID, 10.0, "train.other") == grid.node_ids
 
 
 @pytest.mark.parametrize("code", [ErrorCode.CLIENT_APP_CRASHED, ErrorCode.UNKNOWN])
@@ -239,13 +245,13 @@ def test_crashed_process_is_not_mistaken_for_a_missing_mod(
 
     grid = grid_of(2)
     grid.client_app = quadratic_app([crash_twice, CompressionMod()])
-    registry = ClientRegistry()
+    registrar = Registrar(ClientRegistry())
     with logged() as lines:
-        assert registry.refresh(grid, FID, 10.0) == []
+        assert registrar.refresh(grid, FID, 10.0) == []
     (line,) = (line for line in lines if "ClientApp stopped responding" in line)
     assert "and 1 more" in line
     monkeypatch.setattr(registry_module, "RETRY_SECONDS", 0.0)
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids
 
 
 @pytest.mark.parametrize("away", ["silent", "unreachable"])
@@ -261,18 +267,18 @@ def test_dead_node_listed_first_does_not_end_registration(
         grid.offline.add(ids[0])
     monkeypatch.setattr(registry_module.time, "monotonic", lambda: now[0])
     monkeypatch.setattr(grid, "get_node_ids", lambda: ids[:1])
-    registry = ClientRegistry()
+    registrar = Registrar(ClientRegistry())
     with logged() as lines:
-        assert registry.refresh(grid, FID, 10.0) == []
-        assert registry.refresh(grid, FID, 10.0) == []  # it is not asked again yet
+        assert registrar.refresh(grid, FID, 10.0) == []
+        assert registrar.refresh(grid, FID, 10.0) == []  # it is not asked again yet
     assert len(lines) == (1 if away == "silent" else 2)
     assert "none of 1 nodes registered (no answer within 10 s)" in lines[-1]
     assert "mods" not in lines[-1]  # nothing suggests a problem with the mods
     monkeypatch.setattr(grid, "get_node_ids", lambda: ids)
-    assert registry.refresh(grid, FID, 10.0) == ids[1:]
+    assert registrar.refresh(grid, FID, 10.0) == ids[1:]
     grid.offline.clear()
     now[0] += 40.0
-    assert registry.refresh(grid, FID, 10.0) == ids
+    assert registrar.refresh(grid, FID, 10.0) == ids
 
 
 def test_contested_key_passes_to_the_other_node_if_its_holder_leaves(
@@ -280,18 +286,19 @@ def test_contested_key_passes_to_the_other_node_if_its_holder_leaves(
 ) -> None:
     grid = grid_of(3, node_configs=[{}, {}, {"partition-id": 0}])
     registry = ClientRegistry()
-    registry.refresh(grid, FID, 10.0)
+    registrar = Registrar(registry)
+    registrar.refresh(grid, FID, 10.0)
     other = grid.node_ids[1]
     holder, rival = sorted({*grid.node_ids} - {other}, key=registry.client_key)
     assert registry.client_key(holder) == "partition-0"
     assert registry.client_key(rival) == f"partition-0@{rival}"
     grid.offline.add(holder)
-    assert registry.refresh(grid, FID, 10.0) == [rival, other]
+    assert registrar.refresh(grid, FID, 10.0) == [rival, other]
     assert registry.client_key(rival) == "partition-0"
     # When the former holder returns, it gets the suffixed key.
     grid.offline.clear()
     monkeypatch.setattr(registry_module, "RETRY_SECONDS", 0.0)
-    assert len(registry.refresh(grid, FID, 10.0)) == 3
+    assert len(registrar.refresh(grid, FID, 10.0)) == 3
     assert registry.client_key(holder) == f"partition-0@{holder}"
 
 
@@ -299,18 +306,18 @@ def test_one_node_without_the_mod_does_not_end_a_run() -> None:
     """Nodes that registered earlier may return, so the registry keeps waiting."""
     faults = ScriptedFaults({(i, 2): Fault(reply=()) for i in range(1, 9)})
     grid = grid_of(3, faults=faults)
-    registry = ClientRegistry()
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids[:2]
+    registrar = Registrar(ClientRegistry())
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids[:2]
     grid.offline.update(grid.node_ids[:2])
-    assert registry.refresh(grid, FID, 10.0) == []
+    assert registrar.refresh(grid, FID, 10.0) == []
     grid.offline.clear()
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids[:2]
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids[:2]
 
 
 def test_no_nodes_is_not_an_error_yet() -> None:
     grid = grid_of(2)
     grid.offline.update(grid.node_ids)
-    assert ClientRegistry().refresh(grid, FID, 10.0) == []
+    assert Registrar(ClientRegistry()).refresh(grid, FID, 10.0) == []
 
 
 def test_replies_are_attributed_to_the_addressee_of_the_request() -> None:
@@ -322,7 +329,8 @@ def test_replies_are_attributed_to_the_addressee_of_the_request() -> None:
 
     grid.on_reply = claim
     registry = ClientRegistry()
-    assert registry.refresh(grid, FID, 10.0) == grid.node_ids
+    registrar = Registrar(registry)
+    assert registrar.refresh(grid, FID, 10.0) == grid.node_ids
     assert registry.client_key(grid.node_ids[1]) == "partition-1"
 
 
@@ -359,7 +367,9 @@ def test_registration_scales_to_many_nodes() -> None:
         for n in nodes
     }
     begin = time.process_time()
-    registry._store_registrations(found, set(nodes))
+    for node, registration in found.items():
+        registry.record_claim(node, registration)
+    registry.settle_claims(nodes, set(nodes), alive=())
     assert time.process_time() - begin < 1.0
     assert registry.client_key(nodes[-1]) == f"partition-{nodes[-1]}"
 
@@ -371,10 +381,23 @@ def test_only_a_long_silence_causes_a_warning(
     now = [100.0]
     monkeypatch.setattr(registry_module.time, "monotonic", lambda: now[0])
     lost = {(1, i): Fault(reply=LOST) for i in range(3)}
-    grid, registry = grid_of(3, faults=ScriptedFaults(lost)), ClientRegistry()
+    grid = grid_of(3, faults=ScriptedFaults(lost))
+    registrar = Registrar(ClientRegistry())
     with logged() as lines:
-        registry.register_idle_nodes(grid, FID, 600.0)
+        registrar.register_idle_nodes(grid, FID, 600.0)
         for now[0], num_lines in ((107.0, 0), (120.0, 0), (140.0, 1), (150.0, 1)):
-            assert registry.available_nodes(grid, FID, 600.0) == []
+            assert registrar.available_nodes(grid, FID, 600.0) == []
             assert len(lines) == num_lines
     assert "none of 3 nodes registered (no answer within 40 s)" in lines[0]
+
+
+def test_a_poll_does_not_read_the_records_of_departed_nodes() -> None:
+    grid, registry = grid_of(3), ClientRegistry()
+    for node in range(100_000):
+        registry.assume_registered(node)
+    registrar = Registrar(registry)
+    registrar.refresh(grid, FID, 10.0)
+    begin = time.process_time()
+    for _ in range(1000):
+        assert registrar.available_nodes(grid, FID, 10.0) == grid.node_ids
+    assert time.process_time() - begin < 1.0

@@ -18,6 +18,7 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import Mod
 from fl_lowrank.rng import stream
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.nodes.registration import Registrar
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.strategies.nodes.sampling import OrderedGrid
 from fl_lowrank.tools.testing import LoopbackGrid, RandomFaults
@@ -153,7 +154,7 @@ def test_evaluate_only_app_registers_with_evaluate_messages() -> None:
     app = ClientApp(mods=[CompressionMod()])
     app.evaluate()(lambda message, _: message)
     grid = LoopbackGrid(app, 3)
-    ordered = OrderedGrid(grid, ClientRegistry(), bytes(16), 10.0)
+    ordered = OrderedGrid(grid, Registrar(ClientRegistry()), bytes(16), 10.0)
     messages = ordered.configure_messages(
         lambda nodes: [
             Message(RecordDict(), node, "evaluate") for node in nodes.get_node_ids()
@@ -206,7 +207,7 @@ def test_a_custom_message_type_without_the_mod_raises() -> None:
 
 def test_pull_messages_accepts_the_arguments_of_all_flower_versions() -> None:
     grid = LoopbackGrid(quadratic_app(), 3)
-    ordered = OrderedGrid(grid, ClientRegistry(), bytes(16), 10.0)
+    ordered = OrderedGrid(grid, Registrar(ClientRegistry()), bytes(16), 10.0)
     requests = [
         Message(RecordDict({"arrays": initial_arrays()}), node, "evaluate")
         for node in grid.node_ids

@@ -14,6 +14,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.strategies import Compressed, FedBuff
+from fl_lowrank.strategies.nodes.registration import Registrar
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.strategies.nodes.simulated import (
     NUM_REPRESENTATIVES,
@@ -74,27 +75,27 @@ def test_all_nodes_register_if_not_listed_in_partition_order() -> None:
     grid = LoopbackGrid(make_app([]), NUM_NODES)
     by_partition = list(grid.node_ids)
     grid.node_ids.reverse()
-    assert ClientRegistry().refresh(grid, FID, 10) == by_partition
+    assert Registrar(ClientRegistry()).refresh(grid, FID, 10) == by_partition
     assert count_requests(grid) == dict.fromkeys(by_partition, 1)
 
 
 def test_all_nodes_are_asked_once_if_they_differ() -> None:
     grid = LoopbackGrid(make_app([], without_mod=0), NUM_NODES)
-    assert ClientRegistry().refresh(grid, FID, 10) == grid.node_ids[1:]
+    assert Registrar(ClientRegistry()).refresh(grid, FID, 10) == grid.node_ids[1:]
     assert count_requests(grid) == dict.fromkeys(grid.node_ids, 1)
 
 
 def test_registration_without_waiting_also_asks_few_nodes() -> None:
-    grid, registry = LoopbackGrid(make_app([]), NUM_NODES), ClientRegistry()
-    registry.available_nodes(grid, FID, 10)
-    assert registry.available_nodes(grid, FID, 10) == grid.node_ids
+    grid, registrar = LoopbackGrid(make_app([]), NUM_NODES), Registrar(ClientRegistry())
+    registrar.available_nodes(grid, FID, 10)
+    assert registrar.available_nodes(grid, FID, 10) == grid.node_ids
     assert count_requests(grid).total() == NUM_REPRESENTATIVES
 
 
 def test_a_missing_mod_is_reported_after_few_requests() -> None:
     grid = LoopbackGrid(ClientApp(), NUM_NODES)
     with pytest.raises(ProtocolError, match="none of 150 nodes registered"):
-        ClientRegistry().refresh(grid, FID, 10)
+        Registrar(ClientRegistry()).refresh(grid, FID, 10)
     assert count_requests(grid).total() == NUM_REPRESENTATIVES
 
 
@@ -126,9 +127,9 @@ def test_an_error_before_a_registration_does_not_end_the_inference(monkeypatch) 
 
     app = ClientApp(mods=[mod])
     app.train()(lambda message, context: message)
-    grid, registry = LoopbackGrid(app, NUM_NODES), ClientRegistry()
+    grid, registrar = LoopbackGrid(app, NUM_NODES), Registrar(ClientRegistry())
     with pytest.raises(ProtocolError):
-        registry.refresh(grid, FID, 10)
+        registrar.refresh(grid, FID, 10)
     is_starting[0] = False
-    assert registry.refresh(grid, FID, 10) == grid.node_ids
+    assert registrar.refresh(grid, FID, 10) == grid.node_ids
     assert len(count_requests(grid)) == NUM_REPRESENTATIVES

@@ -14,7 +14,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
-from fl_lowrank.strategies.nodes import registry, sampling, waiting
+from fl_lowrank.strategies.nodes import registration, registry, sampling, waiting
 from fl_lowrank.strategies.nodes.lost_replies import LostReplyDetector
 from fl_lowrank.strategies.nodes.waiting import send_and_receive
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
@@ -306,7 +306,10 @@ def test_a_lost_registration_is_requested_again(
     away, asked_at, deployed, monkeypatch
 ) -> None:
     """After the node has restarted, or the first request has expired."""
-    grid, clients = deployed(monkeypatch, away=away), registry.ClientRegistry()
+    grid, clients = (
+        deployed(monkeypatch, away=away),
+        registration.Registrar(registry.ClientRegistry()),
+    )
     grid.network.faults = ScriptedFaults({(1, 2): Fault(reply=())})
     assert len(clients.available_nodes(grid, bytes(16), 600.0)) == 2
     grid.now = asked_at

@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Any
 
 from fl_lowrank.flower.internals import Mod
-
-if TYPE_CHECKING:
-    from .compression import CompressionMod
 
 
 @dataclass(frozen=True)
@@ -23,11 +20,12 @@ class ClientOverrides:
         Whether a request is rejected after its deadline.
     wrap_mod : callable
         Takes a `CompressionMod` and the function with which the mod answers a message.
-        Returns the function to call instead.
+        Returns the function to call instead. The mod's class imports this module, so
+        the annotation cannot name it.
     """
 
     checks_deadlines: bool = True
-    wrap_mod: Callable[[CompressionMod, Mod], Mod] = lambda mod, answer: answer
+    wrap_mod: Callable[[Any, Mod], Mod] = lambda mod, answer: answer
 
 
 #: Not a context variable, since Flower and the app start threads of their own.

@@ -6,14 +6,14 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl_lowrank.strategies.advice import format_array_table
-from fl_lowrank.strategies.initial_cost import (
+from fl_lowrank.strategies.ledger import Entry, Purpose, format_size
+from fl_lowrank.strategies.reporting.advice import format_array_table
+from fl_lowrank.strategies.reporting.initial_cost import (
     NOTABLE_SHARE,
     InitialCost,
     estimate_initial_cost,
     list_advised_lines,
 )
-from fl_lowrank.strategies.ledger import Entry, Purpose, format_size
 
 from .effect import Effect
 from .measurements import Measurements

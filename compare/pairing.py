@@ -26,7 +26,7 @@ from fl_lowrank.clients import overrides as client_overrides
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
-from fl_lowrank.strategies import overrides as server_overrides
+from fl_lowrank.strategies.running import overrides as server_overrides
 
 from .client import PairedClients, is_added_by_mod
 from .grid import PairedGrid

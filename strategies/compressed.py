@@ -25,7 +25,6 @@ from fl_lowrank.rng import stream
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.types import Compressor
 
-from . import overrides
 from .aggregation.inbox import Inbox
 from .aggregation.round import Round
 from .fedbuff import FedBuff
@@ -33,15 +32,16 @@ from .grid import CompressedGrid
 from .inner import traits
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose
-from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
 from .messaging.client_selection import ClientSelectionGrid
 from .messaging.resending import ResendingGrid
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
-from .run import Run, count_completed_rounds
-from .settings import (
+from .running import overrides
+from .running.loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
+from .running.run import Run, count_completed_rounds
+from .running.settings import (
     DEFAULT_FEEDBACK,
     DEFAULT_MAX_NORM,
     DEFAULT_NODE_TIMEOUT,

@@ -26,8 +26,14 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.model.exact_arrays import is_statistic
 from fl_lowrank.parsing import values
 
-from .asynchronous import run_versions
-from .loop import EvaluateFn, Patience, RunArguments, ShouldStop, TrainingProgress
+from .running.asynchronous import run_versions
+from .running.loop import (
+    EvaluateFn,
+    Patience,
+    RunArguments,
+    ShouldStop,
+    TrainingProgress,
+)
 
 #: The run ends after this many consecutive failures per concurrent client.
 _MAX_FAILURES = 3

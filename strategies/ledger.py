@@ -19,7 +19,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason
 
-from .value_sizes import measure_content
+from .reporting.value_sizes import measure_content
 
 Direction = Literal["up", "down"]
 Purpose = Literal["train", "evaluate"]

@@ -42,11 +42,11 @@ from fl_lowrank.runtime.lazy_names import import_on_use
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 
-from .advice import Advice
+from .aggregation.replies import ParsedReply
 from .ledger import Ledger
-from .matching import MomentsRequest, PendingRequest
 from .messaging.client_table import ClientTable
-from .replies import ParsedReply
+from .messaging.matching import MomentsRequest, PendingRequest
+from .reporting.advice import Advice
 
 #: Limit on the entries of a client's moments: per byte of the model, and the minimum
 #: limit for small models.

@@ -20,7 +20,7 @@ FLOWER_TESTS = (
     "tests/test_flower_internals.py",
     "tests/clients/test_compression.py",
     "tests/strategies/nodes",
-    "tests/strategies/test_loop.py",
+    "tests/strategies/running/test_loop.py",
     "tests/strategies/test_compressed.py",
     "tests/strategies/inner/test_traits.py",
 )

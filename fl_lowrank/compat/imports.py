@@ -34,8 +34,17 @@ _RENAMED = {
     "spec": "parsing.rules",
     "syntax": "parsing.syntax",
 }
-#: Inner packages whose name has changed. Pickled strategies contain the old names.
-_RENAMED_FOLDERS = {"strategies.links": "strategies.messaging"}
+#: Inner packages and modules that have moved. Pickled strategies contain the old names.
+_MOVED_INSIDE = {"strategies.links": "strategies.messaging"} | {
+    f"strategies.{name}": f"strategies.{folder}.{name}"
+    for folder, names in {
+        "aggregation": "replies",
+        "messaging": "matching recovery",
+        "reporting": "advice error_floor initial_cost value_sizes",
+        "running": "asynchronous loop overrides round_counter run settings",
+    }.items()
+    for name in names.split()
+}
 #: Modules that offer old names in addition to the current ones.
 WITH_OLD_NAMES = {
     name: f"compat.{name}" for name in ("allocate", "consensus", "envelope")
@@ -100,7 +109,7 @@ def _find_current_name(top: str, rest: str) -> str | None:
         return None
     if whole := WITH_OLD_NAMES.get(rest) or _RENAMED.get(rest):
         return f"fl_lowrank.{whole}"
-    for old, new in _RENAMED_FOLDERS.items():
+    for old, new in _MOVED_INSIDE.items():
         if f"{rest}.".startswith(f"{old}."):
             return f"fl_lowrank.{new}{rest.removeprefix(old)}"
     first, dot, inner = rest.partition(".")

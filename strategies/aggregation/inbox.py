@@ -38,7 +38,7 @@ from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
 from ..ledger import Purpose
-from ..matching import (
+from ..messaging.matching import (
     NO_REQUEST,
     MatchedReply,
     PendingRequest,
@@ -50,8 +50,8 @@ from ..matching import (
     read_refusal_reason,
 )
 from ..messaging.run_state import RunState
-from ..replies import ParsedReply, ReceivedReply, restore_evaluation_reply
 from .checks import find_diverged
+from .replies import ParsedReply, ReceivedReply, restore_evaluation_reply
 
 Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: a term of the running sum, an individual update, or an error.

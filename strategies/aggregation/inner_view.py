@@ -11,7 +11,7 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 
 from ..inner.traits import PRIVATE, unwrap_strategies
-from ..matching import metrics_structure
+from ..messaging.matching import metrics_structure
 from .checks import find_minority
 
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]

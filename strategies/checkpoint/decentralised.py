@@ -12,7 +12,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.research.consensus import Relay
 
 from ..ledger import Ledger
-from ..loop import TrainingProgress
+from ..running.loop import TrainingProgress
 from .files import read_checkpoint, read_progress, write_checkpoint
 
 

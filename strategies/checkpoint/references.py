@@ -38,7 +38,7 @@ from fl_lowrank.plan.downlink import DownlinkPlanner
 from fl_lowrank.plan.facts import IMPLIED_PATTERNS
 from fl_lowrank.runtime.files import remove_leftovers, write_atomically
 
-from ..advice import Advice
+from ..reporting.advice import Advice
 
 _HASH_PATTERN = "[0-9a-f]" * 64
 _UNWRITABLE = (

@@ -26,7 +26,7 @@ from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import STYPE, TRAIN, Reply, Request
 
 from ..ledger import Direction, Ledger, MessageContext
-from ..matching import match_by_request_id
+from ..messaging.matching import match_by_request_id
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 

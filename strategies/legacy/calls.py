@@ -41,10 +41,10 @@ from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
 from ..ledger import Purpose
-from ..matching import is_compressed
-from ..run import Run
-from ..settings import DEFAULT_SCALE_KEY
-from ..value_sizes import measure_value
+from ..messaging.matching import is_compressed
+from ..reporting.value_sizes import measure_value
+from ..running.run import Run
+from ..running.settings import DEFAULT_SCALE_KEY
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
 from .shapes import Form, describe_form, find_odd_forms

@@ -21,7 +21,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.wire.requests import REQUEST_KEY
 
-from ..value_sizes import measure_records
+from ..reporting.value_sizes import measure_records
 from . import workflows
 from .calls import replace_by_blanks
 from .transport import Transport, argument, node_id_of

@@ -23,8 +23,8 @@ from fl_lowrank.flower.npy import read_array
 from fl_lowrank.legacy import wire
 
 from ..aggregation.inbox import Inbox
-from ..matching import NO_REQUEST, PendingRequest, is_compressed
-from ..replies import ParsedReply, ReceivedReply
+from ..aggregation.replies import ParsedReply, ReceivedReply
+from ..messaging.matching import NO_REQUEST, PendingRequest, is_compressed
 
 _AVERAGING = "FedAvg", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"
 

@@ -21,7 +21,7 @@ from fl_lowrank.protocol_versions import RESENDS
 from fl_lowrank.wire.requests import REFUSAL_KEY, REQUEST_KEY
 
 from ..nodes.node_record import parse_registration
-from ..run import Run
+from ..running.run import Run
 
 #: Most clients that are asked at the same time, as in Flower's ``Server``.
 _MAX_THREADS = 32

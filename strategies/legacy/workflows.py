@@ -15,7 +15,7 @@ from flwr.compat.common import recorddict_compat as records
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
 
-from ..matching import is_compressed, renew_message, restore_first_ids
+from ..messaging.matching import is_compressed, renew_message, restore_first_ids
 from .calls import Call
 from .transport import Transport
 

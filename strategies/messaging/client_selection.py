@@ -15,8 +15,8 @@ from flwr.serverapp import Grid
 
 from ..aggregation.inbox import Inbox
 from ..ledger import Direction
-from ..matching import purpose_of
 from ..nodes.waiting import ForwardingGrid
+from .matching import purpose_of
 from .outbox import Outbox
 
 

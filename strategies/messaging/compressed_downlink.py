@@ -22,9 +22,9 @@ from fl_lowrank.protocol_versions import NEWEST, SEVERAL_RECORDS
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.refusals import Refusal
 
-from ..advice import Advice
+from ..aggregation.replies import ParsedReply
 from ..checkpoint.references import ReferenceFolder
-from ..replies import ParsedReply
+from ..reporting.advice import Advice
 from .packing import ModelMessage, build_messages
 from .plain_downlink import Batch, Costs, PlainDownlink, replace_model
 

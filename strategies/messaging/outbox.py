@@ -21,10 +21,10 @@ from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 from ..ledger import Purpose
-from ..matching import NO_REQUEST, PendingRequest, read_refusal_reason
-from ..recovery import Fallback
 from .in_flight import SentMessage
+from .matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from .plain_downlink import Batch, Costs
+from .recovery import Fallback
 from .requests import RequestBuilder
 from .run_state import RunState
 

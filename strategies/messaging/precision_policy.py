@@ -15,9 +15,9 @@ from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
 
-from ..advice import Advice
+from ..aggregation.replies import ParsedReply
 from ..ledger import Ledger
-from ..replies import ParsedReply
+from ..reporting.advice import Advice
 from .rate_control import RateController
 from .refactoring import RefactoringDetector
 from .uplink import Uplink

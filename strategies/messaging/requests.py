@@ -19,7 +19,7 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.requests import EVALUATE, TRAIN, Request
 
-from ..matching import PendingRequest
+from .matching import PendingRequest
 from .run_state import RunState
 from .uplink import LOSSLESS
 

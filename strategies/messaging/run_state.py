@@ -20,20 +20,20 @@ from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 
-from ..advice import Advice
 from ..aggregation.clipping import ClippingBound
 from ..ledger import Direction, Ledger, MessageContext
-from ..matching import RequestState
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
-from ..recovery import Recovery
-from ..settings import Settings
-from ..value_sizes import measure_content
+from ..reporting.advice import Advice
+from ..reporting.value_sizes import measure_content
+from ..running.settings import Settings
 from .client_table import ClientEntry, ClientTable
 from .in_flight import InFlight, SentMessage
+from .matching import RequestState
 from .plain_downlink import PlainDownlink
 from .precision_policy import PrecisionPolicy
+from .recovery import Recovery
 from .uplink import Uplink
 
 if TYPE_CHECKING:

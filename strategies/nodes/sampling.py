@@ -13,7 +13,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.rng import Rng
 
-from .. import overrides
+from ..running import overrides
 from .registration import Registrar
 from .waiting import ForwardingGrid
 

@@ -18,8 +18,8 @@ from fl_lowrank.compare import Comparison
 from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.compare.record import PLAIN
-from fl_lowrank.strategies.initial_cost import estimate_initial_cost
 from fl_lowrank.strategies.ledger import Entry
+from fl_lowrank.strategies.reporting.initial_cost import estimate_initial_cost
 
 pytestmark = pytest.mark.ci
 

@@ -12,7 +12,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.run import Run
+from fl_lowrank.strategies.running.run import Run
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.compare import app
 

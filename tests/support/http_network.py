@@ -15,8 +15,8 @@ import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, NodeInfo, Run
-from fl_lowrank.strategies import asynchronous
 from fl_lowrank.strategies.nodes import registration, registry, waiting
+from fl_lowrank.strategies.running import asynchronous
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
 from tests.support.small_runs import LR, initial_arrays, quadratic_app

@@ -19,7 +19,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed, Ledger
-from fl_lowrank.strategies.run import Run
+from fl_lowrank.strategies.running.run import Run
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import logged, partition_of

@@ -114,6 +114,8 @@ def test_released_command_runs():
     [
         ("downlink.message", "Link", "StoredDelta"),
         ("strategies.links.run_state", "RunState", "RunState"),
+        ("strategies.matching", "PendingRequest", "PendingRequest"),
+        ("strategies.settings", "Settings", "Settings"),
         ("strategies.moments", "_SentRequest", "MomentsRequest"),
     ],
 )

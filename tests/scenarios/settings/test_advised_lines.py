@@ -12,7 +12,10 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank import build_initial_model
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.initial_cost import NOTABLE_SHARE, list_advised_lines
+from fl_lowrank.strategies.reporting.initial_cost import (
+    NOTABLE_SHARE,
+    list_advised_lines,
+)
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import legacy_runs as legacy
 from tests.support.legacy_entry_points import run_server_app

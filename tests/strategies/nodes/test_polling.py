@@ -13,9 +13,9 @@ from flwr.app import RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed, FedBuff
-from fl_lowrank.strategies.asynchronous import NodeQueues
 from fl_lowrank.strategies.nodes import waiting
 from fl_lowrank.strategies.nodes.polling import poll_in_background
+from fl_lowrank.strategies.running.asynchronous import NodeQueues
 from tests.support.small_runs import train
 from tests.support.superlink_grid import SuperLink
 

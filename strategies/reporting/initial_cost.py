@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from fl_lowrank.downlink.precision import START_RATIO
 from fl_lowrank.plan.rules import Reason
 
-from .ledger import Entry
+from ..ledger import Entry
 
 #: Above this share of all bytes, the initial model is worth a change to the app.
 NOTABLE_SHARE = 1 / 3

@@ -36,9 +36,9 @@ from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import Reply
 
-from .aggregation.checks import check_correction, find_degenerate_arrays
-from .aggregation.reconstruction import Reconstruction
-from .matching import PendingRequest, reply_bytes
+from ..messaging.matching import PendingRequest, reply_bytes
+from .checks import check_correction, find_degenerate_arrays
+from .reconstruction import Reconstruction
 
 #: The size of the payload that stands for frozen arrays, at most.
 _EMPTY_BYTES = 14

@@ -22,7 +22,7 @@ from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import Layout
 from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
-from .ledger import MessageContext, Purpose
+from ..ledger import MessageContext, Purpose
 
 #: Placeholder request for a client that replies as it would without fl-lowrank.
 NO_REQUEST = Request(TRAIN, bytes(16), 0, (0, 0), 0, 0, 1.0, 0.0)

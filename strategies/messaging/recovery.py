@@ -24,7 +24,7 @@ from fl_lowrank.flower.stored_arrays import store_arrays
 from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.causes import Cause
 
-from .advice import format_array_names
+from ..reporting.advice import format_array_names
 from .matching import is_unanswered
 
 _FAILED = (

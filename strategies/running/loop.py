@@ -28,9 +28,9 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.runtime.default_device import device_of_app
 
-from .ledger import select_logged_metrics
-from .nodes.server_errors import retry_on_server_errors
-from .nodes.waiting import ReplyCollector
+from ..ledger import select_logged_metrics
+from ..nodes.server_errors import retry_on_server_errors
+from ..nodes.waiting import ReplyCollector
 
 #: The number of consecutive rounds without a usable reply that ends a run.
 MAX_EMPTY_ROUNDS = 3

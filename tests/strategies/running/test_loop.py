@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.flower.serialization import pack, unpack
-from fl_lowrank.strategies.loop import (
+from fl_lowrank.strategies.running.loop import (
     RunArguments,
     ShouldStop,
     TrainingProgress,

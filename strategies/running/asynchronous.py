@@ -27,12 +27,11 @@ from flwr.serverapp.strategy import Result
 
 from fl_lowrank.flower.internals import is_deployed, log
 
-from .grid import CompressedGrid
-from .ledger import Purpose
-from .loop import RunArguments, TrainingProgress
-from .nodes.nonblocking_grid import with_nonblocking_pull
-from .nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
-from .nodes.waiting import (
+from ..grid import CompressedGrid
+from ..ledger import Purpose
+from ..nodes.nonblocking_grid import with_nonblocking_pull
+from ..nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
+from ..nodes.waiting import (
     POLL_SECONDS,
     ForwardingGrid,
     LivenessMonitor,
@@ -43,6 +42,7 @@ from .nodes.waiting import (
     read_clock,
     unavailable_reply,
 )
+from .loop import RunArguments, TrainingProgress
 
 _MAX_POLL_SECONDS = 3.0  # between two polls, with backoff
 #: Timeout in seconds if the user passes None: Flower's default time-to-live.

@@ -30,31 +30,31 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
-from . import overrides
-from .aggregation.inbox import Inbox
-from .checkpoint.files import (
+from ..aggregation.inbox import Inbox
+from ..checkpoint.files import (
     describe_layout,
     read_checkpoint,
     read_progress,
     write_checkpoint,
 )
-from .checkpoint.references import ReferenceFolder
-from .inner.state import InnerState
-from .ledger import Purpose
+from ..checkpoint.references import ReferenceFolder
+from ..inner.state import InnerState
+from ..ledger import Purpose
+from ..messaging.cached_downlink import CachedDownlink
+from ..messaging.client_table import ReferenceView
+from ..messaging.compressed_downlink import CompressedDownlink
+from ..messaging.downlink_setting import check_codec
+from ..messaging.in_flight import SentMessage
+from ..messaging.matching import PendingRequest
+from ..messaging.outbox import Outbox
+from ..messaging.plain_downlink import PlainDownlink
+from ..messaging.recovery import Recovery
+from ..messaging.run_state import RunState
+from ..messaging.uplink import LOSSLESS, Uplink
+from ..messaging.widening import list_narrow_arrays
+from ..nodes.waiting import unwrap_grid
+from . import overrides
 from .loop import TrainingProgress
-from .matching import PendingRequest
-from .messaging.cached_downlink import CachedDownlink
-from .messaging.client_table import ReferenceView
-from .messaging.compressed_downlink import CompressedDownlink
-from .messaging.downlink_setting import check_codec
-from .messaging.in_flight import SentMessage
-from .messaging.outbox import Outbox
-from .messaging.plain_downlink import PlainDownlink
-from .messaging.run_state import RunState
-from .messaging.uplink import LOSSLESS, Uplink
-from .messaging.widening import list_narrow_arrays
-from .nodes.waiting import unwrap_grid
-from .recovery import Recovery
 from .settings import DEFAULT_WEIGHT_KEY, Settings
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])

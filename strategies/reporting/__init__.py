@@ -1,0 +1,1 @@
+"""What a run tells its user: warnings, advice and the summary of its traffic."""

@@ -31,11 +31,14 @@ _NEUTRAL = re.compile(
     r"|personal(i[sz]ed)?|agg(regated)?|model|metrics?|round|epoch|batch|class\d*"
     r"|mean|avg|average|median|weighted|balanced|macro|micro|total|overall|running"
     r"|best|worst|min|max|last|final|score|rate|at|top\d*|k|\d+|per|percent(age)?"
-    r"|root|squared|absolute|log|roc|pr|b?ce|entropy|binary|categorical|sparse"
+    r"|root|squared|absolute|log|roc|pr|binary|categorical|sparse"
     r"|pixel|voxel|token|word|char(acter)?|sentence|sequence|image|b?box|mask"
     r"|seg(mentation)?|cls|classification|multi(class|label)|recon(struction)?"
-    r"|dfl|focal|l[12]|cohens?"
+    r"|cohens?"
 )
+#: Words that say which loss is meant. Next to a score, as in ``dice_ce``, the name
+#: suggests both directions, and so has none.
+_LOSS_FUNCTION = re.compile(r"b?ce|entropy|dfl|focal|l[12]")
 #: Names of several words, and the one word that stands for each. Elsewhere, such a
 #: word is not neutral: ``loss_coefficient`` is a hyperparameter.
 _PHRASES = {
@@ -101,7 +104,9 @@ def _consists_of(metric: str, pattern: re.Pattern[str]) -> bool:
     """Return whether a name has words of a pattern, and otherwise only neutral ones."""
     all_words = _split_words(metric)
     words = [word for word in all_words if not _NEUTRAL.fullmatch(word)]
-    if not words and any(map(_TOP_K.fullmatch, all_words)):
+    if pattern is _LOWER_IS_BETTER:
+        words = [word for word in words if not _LOSS_FUNCTION.fullmatch(word)]
+    elif not words and any(map(_TOP_K.fullmatch, all_words)):
         words = ["accuracy"]
     if not words or _NEGATION.search(metric):
         return False

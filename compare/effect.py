@@ -10,6 +10,8 @@ from functools import partial
 from statistics import stdev
 from typing import TypeAlias
 
+from fl_lowrank.strategies.ledger import NOTABLE_NETWORK_SHARE
+
 from .direction import measure_harm
 from .record import SOURCES, RunRecord
 
@@ -44,6 +46,8 @@ class Effect:
         The link speed in bit/s below which compression saves time; 0 if it never does.
     saved_seconds : dict
         The time saved on each of the given links.
+    ratio_network : float
+        The estimated ratio in a deployment, with Flower's overhead on both sides.
     """
 
     num_seeds: int
@@ -62,6 +66,12 @@ class Effect:
     failed_replies: float
     break_even: float
     saved_seconds: dict[str, float]
+    ratio_network: float = math.nan
+
+    @property
+    def has_notable_overhead(self) -> bool:
+        """Whether a report must give the ratio on the network too."""
+        return self.ratio_network < NOTABLE_NETWORK_SHARE * self.ratio
 
 
 def compute_effect(
@@ -104,6 +114,7 @@ def compute_effect(
     plain_last, last = average(
         lambda run: run.count_bytes(run.num_rounds - count_last_rounds(run))
     )
+    plain_overhead, overhead = average(lambda run: sum(c.overhead for c in run.calls))
     server_seconds = max(subtract(lambda run: run.seconds["server"]), 0.0)
     delay = server_seconds + subtract(lambda run: run.sum_slowest("seconds"))
     bits_up = -8 * subtract(lambda run: run.sum_slowest("bytes_up"))
@@ -133,6 +144,7 @@ def compute_effect(
             name: bits_up / speed_up + bits_down / speed_down - delay
             for name, (speed_up, speed_down) in links.items()
         },
+        ratio_network=(plain_up + plain_down + plain_overhead) / (up + down + overhead),
     )
 
 

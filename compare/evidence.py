@@ -78,6 +78,11 @@ class Evidence:
             return self.harm > self.tolerance
         if not self.direction:  # a finite change may be a gain
             return math.isnan(self.difference)
+        return self.is_large
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the loss, or the change without a direction, is worth naming."""
         if is_training_metric(self.metric):
             return self.harm > _MATTERS_IN_TRAINING * self.scale
         return self.harm > _MATTERS_IN_EVALUATION * self.scale

@@ -101,6 +101,8 @@ def explain_failure(record: RunRecord) -> str:
     calls = [c for c in record.calls if c.kind.startswith("train")] or record.calls
     if calls and all(call.failure for call in calls):
         return f"every client failed:\n{errors[0] if errors else calls[0].failure}"
+    if 0 < sum(not call.failure for call in calls) <= record.num_rejected:
+        return "\n".join(["the server rejected every update", *record.warnings[:1]])
     if errors and not (record.num_rounds or record.error):
         return f"no client has trained:\n{errors[0]}"
     if record.error and errors:

@@ -13,6 +13,7 @@ from flwr.app import DEFAULT_TTL, Context, Error, Message, Metadata
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
+from fl_lowrank.flower.coalescing import estimate_socket_bytes, find_tied_arrays
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.channel import Packet
@@ -117,14 +118,16 @@ class PairedGrid(LoopbackGrid):
         self._waited = 0.0
         if direction == "down":
             call = self._recorder.add_call(message, self._index[node_id], self.exchange)
-            call.bytes_down = len(data)
+            call.bytes_down = len(data) - _count_duplicates(message)
+            call.overhead = self._estimate_network(message, "down") - call.bytes_down
             self._calls[message.metadata.message_id] = call
             timeout = min(self._timeout, message.metadata.ttl)
             timeout = self._refused_timeouts.pop(call.key, timeout)
             self._sent[message.metadata.message_id] = message.metadata, timeout
         else:
             call = self._calls.pop(message.metadata.reply_to_message_id)
-            call.bytes_up = len(data)
+            call.bytes_up = len(data) - _count_duplicates(message)
+            call.overhead += self._estimate_network(message, "up") - call.bytes_up
             call.seconds = record.seconds["mod"] - self._charged
             self._charged = record.seconds["mod"]
             if call.kind != "registration":
@@ -136,3 +139,16 @@ class PairedGrid(LoopbackGrid):
                 request.ttl += DEFAULT_TTL
                 self._refused_timeouts[call.key] = timeout
         return data
+
+    def _estimate_network(self, message: Message, direction: Direction) -> int:
+        """Return the bytes that a message would cause in a deployment."""
+        content = message.content if message.has_content() else None
+        coalesced = self._recorder.is_compressed
+        with self._recorder.charge("app"):
+            return sum(estimate_socket_bytes(content, direction, coalesced=coalesced))
+
+
+def _count_duplicates(message: Message) -> int:
+    """Return the bytes of equal arrays, which Flower's runtime sends only once."""
+    records = message.content.array_records.values() if message.has_content() else ()
+    return sum(len(r[name].data) for r in records for name in find_tied_arrays(r))

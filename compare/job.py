@@ -16,7 +16,7 @@ class Job:
     """One run: the arguments of its `Pairing`, and what the app lacks to compress.
 
     With ``secret``, its processes authenticate each other. ``plain_exception`` is the
-    ``caught_exception`` of the first plain run.
+    ``caught_exception`` of the first plain run, and ``plain_crash`` its ``late_error``.
     """
 
     app: App | Scripts
@@ -25,12 +25,18 @@ class Job:
     adds_mod: bool = False
     wraps_loop: bool = False
     plain_exception: str = ""
+    plain_crash: str = ""
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
     @property
     def num_client_scripts(self) -> int:
         """The number of clients that have a command and a process of their own."""
         return len(self.app.clients) if isinstance(self.app, Scripts) else 0
+
+    def excuses(self, late_error: str) -> bool:
+        """Return whether a crash after the last round is not caused by compression."""
+        kind = late_error.partition(":")[0]
+        return self.settings is None or kind == self.plain_crash.partition(":")[0]
 
     def name_client_processes(self) -> list[str]:
         """Name a process for each client script, or one for all simulated clients."""

@@ -19,6 +19,7 @@ from flwr.server import (
 )
 from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.server.server import init_defaults, run_fl
+from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp import ServerApp
 
 from fl_lowrank.strategies import Compressed
@@ -132,6 +133,13 @@ def pair_legacy_api(
                 record.client_errors.append(text)
             raise
 
+    def run_all_rounds(method: Any, /, *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        recorder.has_ended = True
+        return result
+
+    patches.intercept(Server, "fit", run_all_rounds)
+    patches.intercept(DefaultWorkflow, "__call__", run_all_rounds)
     handlers = {"configure_fit": configure_fit, "evaluate": evaluate}
     for name in ("fit", "evaluate"):
         patches.intercept(GridClientProxy, name, call_proxy)

@@ -68,7 +68,7 @@ class Pairing(Patches):
         super().__init__()
         self.settings = settings
         self.seed = seed
-        self.recorder = Recorder()
+        self.recorder = Recorder(is_compressed=settings is not None)
         self.record = self.recorder.record
         self._folder = folder
         self._mod = CompressionMod()
@@ -164,6 +164,7 @@ class Pairing(Patches):
                 result = self.wrap_strategy(strategy).start(*args, **kwargs)
         finally:
             self._is_started = was_started
+        self.recorder.has_ended = True
         if isinstance(result, Result):
             added = _LEDGER_KEYS if self._ledgers else ()
             for source, rounds in (

@@ -26,7 +26,7 @@ from .job import Job
 from .progress import Progress
 from .record import RunRecord
 from .scripts import Scripts
-from .server_process import ServerProcess
+from .server_process import AFTER_LAST_ROUND, ServerProcess
 from .workspace import Relocation, Workspace
 
 _CHILD = "from fl_lowrank.compare.child import serve_job; serve_job()"
@@ -115,7 +115,7 @@ def run_job(
             )
             stack.callback(process.kill)
             processes.append(process)
-        record = _Watcher(folder, processes, relocation, progress).wait()
+        record = _Watcher(folder, processes, relocation, progress).wait(job)
     if record.error:
         with suppress(FileNotFoundError), log.open("a", encoding="utf-8") as file:
             print(record.error, file=file)
@@ -171,7 +171,7 @@ class _Watcher:
         self._progress = progress
         self._status = "starting"
 
-    def wait(self) -> RunRecord:
+    def wait(self, job: Job) -> RunRecord:
         """Return the record. If the command is interrupted, show where the app was."""
         try:
             record = self._wait_for_record()
@@ -180,7 +180,13 @@ class _Watcher:
             raise
         if not record.error:
             self._wait_until(self._have_ended, _EXIT_SECONDS)
-            record.error = self._find_failure()
+            if failure := self._find_failure():
+                last_line = failure.rstrip().rpartition("\n")[2]
+                if job.num_client_scripts and job.excuses(last_line):
+                    record.late_error = last_line
+                else:
+                    record.error = failure
+        record.late_error = self._restore_paths(record.late_error)
         record.error = self._restore_paths(record.error)
         record.client_errors = list(map(self._restore_paths, record.client_errors))
         return record
@@ -200,7 +206,11 @@ class _Watcher:
                 patience *= 4  # the app may just be slow
             self._progress.show_status(self._status)
             self._find_active_process().note_descendants()
-            if failure := self._find_failure():
+            # A client that fails after the last round must not end the server.
+            is_finishing = (
+                self._status == AFTER_LAST_ROUND and self._server.poll() is None
+            )
+            if not is_finishing and (failure := self._find_failure()):
                 return RunRecord(error=failure)
         for process in self._processes:
             process.note_descendants()

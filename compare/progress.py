@@ -14,6 +14,21 @@ def show(text: str) -> None:
     print(text, end="", file=sys.stderr, flush=True)
 
 
+def show_time_left(num_runs: int, seconds_per_run: float) -> None:
+    """Say how long the other runs will take, if they are as fast as the first."""
+    seconds = num_runs * seconds_per_run
+    if seconds < 90:
+        duration = f"{seconds:.0f} s"
+    elif seconds < 90 * 60:
+        duration = f"{seconds / 60:.0f} minutes"
+    else:
+        duration = f"{seconds / 3600:.1f} hours"
+    show(
+        f"The other {num_runs} runs will take about {duration}, plus the time of "
+        "compression. Ctrl-C reports the finished ones.\n"
+    )
+
+
 class Progress:
     """One line of progress, which terminals and notebooks update."""
 

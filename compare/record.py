@@ -17,6 +17,8 @@ PLAIN = "plain Flower"
 CONTROL = "noise control"
 #: Where a metric is computed; the first word of its name.
 SOURCES = ("server", "evaluate", "train")
+#: What Flower adds on the network to a message with one array, and to its reply.
+_USUAL_OVERHEAD = 11_000
 
 
 class AppError(CompressionError):
@@ -29,7 +31,8 @@ class Call:
 
     ``seconds`` is the CPU time of the client's compression, and ``weight`` its number
     of examples. ``kind`` is the message type, or ``"registration"``. ``duration`` is
-    the time in seconds that the client's app has taken.
+    the time in seconds that the client's app has taken. ``overhead`` estimates the
+    bytes that Flower adds to both messages in a deployment.
     """
 
     round: int
@@ -42,6 +45,7 @@ class Call:
     metrics: dict[str, float] = field(default_factory=dict)
     failure: str = ""
     duration: float = 0.0
+    overhead: int = _USUAL_OVERHEAD
 
     @property
     def key(self) -> tuple[int, int, str]:
@@ -87,6 +91,8 @@ class RunRecord:
         ``Compressed`` or ``CompressedGrid``.
     caught_exception : str
         The class of the exception that has ended a federation, if the script caught it.
+    late_error : str
+        The type and text of an exception after the last round, which spoils no result.
     is_legacy : bool
         Whether the server has a strategy of the legacy API.
     """
@@ -109,6 +115,7 @@ class RunRecord:
     has_wrapper: bool = False
     caught_exception: str = ""
     is_legacy: bool = False
+    late_error: str = ""
 
     @property
     def num_rounds(self) -> int:

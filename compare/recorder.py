@@ -22,9 +22,18 @@ class Recorder:
 
     The app's own work has its own account, since its duration often varies by more
     than compression takes.
+
+    Attributes
+    ----------
+    is_compressed : bool
+        Whether the run has compression, so that a deployment would coalesce messages.
+    has_ended : bool
+        Whether a strategy or federation has finished, and nothing was sent since.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_compressed: bool = False) -> None:
+        self.is_compressed = is_compressed
+        self.has_ended = False
         self.record = RunRecord(seconds={"app": 0.0, "mod": 0.0, "server": 0.0})
         self.on_status: Callable[[str], object] = lambda status: None
         self._first_attempts: dict[int, Call] = {}
@@ -67,6 +76,7 @@ class Recorder:
         """Record a request. The first one ends the app's preparations."""
         if not self.record.calls:
             self.switch_account("server")
+        self.has_ended = False
         metadata = message.metadata
         kind = "registration" if _is_registration(message) else metadata.message_type
         call = Call(self.record.num_rounds, client, kind)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -29,7 +30,7 @@ from .guard import RUN_VARIABLE
 from .job import Job
 from .pairing import DEFAULTS
 from .process import run_job
-from .progress import Progress, show
+from .progress import Progress, show, show_time_left
 from .record import CONTROL, PLAIN, AppError, RunRecord
 from .scripts import Scripts, is_script, read_scripts
 from .text import describe_changes
@@ -209,10 +210,12 @@ def _run_all(
     """Add runs to a comparison. The first one shows what the app lacks to compress."""
     numbers = itertools.count(1)
 
+    def count_runs() -> int:
+        return seeds * (len(comparison.settings) + (2 if control else 1)) + 1
+
     def run(name: str, job: Job) -> RunRecord:
         number = next(numbers)
-        total = seeds * (len(comparison.settings) + (2 if control else 1)) + 1
-        title = f"Run {number} of {total}, {name}, seed {job.seed}: "
+        title = f"Run {number} of {count_runs()}, {name}, seed {job.seed}: "
         stem = re.sub(r"\W+", "-", f"{number} {name:.40} seed {job.seed}")
         progress = Progress(title)
         try:
@@ -227,9 +230,10 @@ def _run_all(
         settings = {**(arguments and DEFAULTS), **arguments, "seed": seed}
         wraps_loop = plain.has_own_loop and not plain.own_settings
         adds_mod = not plain.has_mod
-        job = Job(app, settings, seed, adds_mod, wraps_loop, plain.caught_exception)
-        return run(name, job)
+        failures = plain.caught_exception, plain.late_error
+        return run(name, Job(app, settings, seed, adds_mod, wraps_loop, *failures))
 
+    begin = time.monotonic()
     plain = run(PLAIN, Job(app, None, 0))
     if plain.error:
         raise AppError(f"the app fails with plain Flower:\n{plain.error}")
@@ -243,6 +247,7 @@ def _run_all(
         comparison.settings = {"your settings": {}} | comparison.settings
     if not comparison.settings:
         raise SettingError("expected a preset or a spec string to try, found none")
+    show_time_left(count_runs() - 1, time.monotonic() - begin)
     for seed in range(seeds):
         if seed:
             comparison.runs[PLAIN].append(run(PLAIN, Job(app, None, seed)))

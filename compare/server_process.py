@@ -37,6 +37,9 @@ from .scripts import Scripts
 from .seeds import seed_temporarily
 from .workspace import Relocation
 
+#: The status of a run whose federation has ended.
+AFTER_LAST_ROUND = "after the last round"
+
 
 class ServerProcess:
     """Runs the server of a job. An exception becomes the error of its record."""
@@ -94,8 +97,16 @@ class ServerProcess:
             )
 
     def _keep_error(self, error: BaseException) -> None:
-        if not (self._record.error or is_normal_exit(error)):
-            self._record.error = describe_error(error)
+        record = self._record
+        if record.error or is_normal_exit(error):
+            return
+        text = f"{type(error).__name__}: {error}"
+        is_late = self._recorder.has_ended and not isinstance(error, CompressionError)
+        if is_late and self._job.excuses(text):
+            record.late_error = text
+            record.caught_exception = ""
+        else:
+            record.error = describe_error(error)
 
     def _may_stop_early(self, error: BaseException) -> bool:
         """Return whether a federation has succeeded if the script catches this error.
@@ -121,6 +132,7 @@ class ServerProcess:
         gc.freeze()  # collections over all modules would distort the CPU times
         try:
             yield grid
+            self._recorder.has_ended = True
         except (Exception, SystemExit) as error:
             if not self._may_stop_early(error):
                 self._keep_error(error)
@@ -129,7 +141,7 @@ class ServerProcess:
             raise
         finally:
             self._recorder.switch_account("app")
-            self._recorder.on_status("after the last round")
+            self._recorder.on_status(AFTER_LAST_ROUND)
 
     def _run_app(self, app: App, server: ServerApp, clients: Clients) -> None:
         def move_paths(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from .direction import find_direction
 from .effect import Difference, Effect, count_last_rounds, is_before_training
 from .measurements import Measurements
 from .next_steps import WIDTH, list_next_steps
+from .phrases import describe_saving
 from .record import CONTROL, PLAIN
 from .verdict import judge_setting, list_violations
 
@@ -45,6 +46,7 @@ def format_report(comparison: Measurements) -> str:
         _fill(list_notes(comparison)),
         _describe_first_exception(comparison),
         *list_next_steps(comparison, effects),
+        _fill(_describe_overhead(effects)),
         "\n".join(list_violations(comparison)),
         "\n".join(_escape(verdict.sentence) for verdict in verdicts),
     ]
@@ -115,6 +117,10 @@ def _list_rows(
     yield format_traffic("total", lambda x: (x.bytes_up + x.bytes_down, x.ratio))
     last = f"  last {_count(count_last_rounds(run), 'round').removeprefix('1 ')}"
     yield format_traffic(last, lambda x: (x.bytes_last_rounds, x.ratio_last_rounds))
+    if any(x.has_notable_overhead for x in others):
+        yield format_row(
+            "  on the network", "", lambda x: f"about {x.ratio_network:.1f}x"
+        )
     seconds = f"{plain.cpu_seconds:.1f} s"
     yield format_row("CPU time", seconds, lambda x: f"{x.added_cpu_seconds:+.1f} s")
     failed = (f"{round(x.failed_replies, 2):g}" for x in effects.values())
@@ -219,10 +225,29 @@ def _describe_rounds(comparison: Measurements, metrics: list[str]) -> Iterator[s
     }
     if stops:
         yield f"Ended by an exception that the script caught: {_join_names([*stops])}."
+    if plain.late_error:
+        yield (
+            f"The app crashed after round {plain.num_rounds}, also with plain Flower; "
+            f"the table has the finished rounds. {plain.late_error:.500}"
+        )
     if plain.num_federations > 1:
         yield (
             f"The script starts {plain.num_federations} federations. The table has the "
             "bytes of all, but only the last value of each metric."
+        )
+
+
+def _describe_overhead(effects: Mapping[str, Effect]) -> Iterator[str]:
+    """Say what remains of the savings in a deployment, if that is clearly less."""
+    savings = [
+        f"{describe_saving(effect.ratio_network)} with {name}"
+        for name, effect in effects.items()
+        if effect.has_notable_overhead
+    ]
+    if savings:
+        yield (
+            "Flower's overhead is large for messages of this size. Counting it on both "
+            f"sides, the network would carry an estimated {', and '.join(savings)}."
         )
 
 

@@ -72,7 +72,7 @@ def judge_setting(results: Measurements, name: str) -> Verdict:
     elif findings.obstacle:
         parts.append(f"The quality cannot be judged: {findings.obstacle}.")
     elif unknown := [x for x in findings.losses if not x.direction]:
-        parts.append(_ask_for_direction(unknown[0]))
+        parts.append(_ask_for_direction(min(unknown, key=_rank_harm)))
     elif not any(x.measures_quality for x in findings.evidence):
         parts.append("The quality cannot be judged: no metric has a known direction.")
         parts.append("Report a loss or an accuracy, or pass --direction METRIC=higher.")
@@ -173,13 +173,27 @@ def _describe_costs(findings: _Findings) -> Iterator[str]:
 
 
 def _select_deciding_metrics(findings: _Findings) -> list[Evidence]:
-    """Return the first loss that matters, or else the first of each other sort."""
-    if serious := [x for x in findings.losses if x.matters]:
-        return serious[:1]
-    unconfirmed = [x for x in findings.evidence if x.matters and x.margin is None]
-    small = [x for x in findings.losses if x.direction]
-    unknown = [x for x in findings.losses if not x.direction]
-    return unconfirmed[:1] + small[:1] + unknown[:1]
+    """Return the largest loss that matters, or else the largest of each other sort.
+
+    The largest change in a metric of unknown direction is named in any case.
+    """
+    ranked = sorted(findings.evidence, key=_rank_harm)
+    losses = [x for x in ranked if x in findings.losses]
+    unknown = [
+        x
+        for x in ranked
+        if not x.direction and (x in losses or (x.is_large and x.margin is None))
+    ]
+    deciding = [x for x in losses if x.matters][:1]
+    if not deciding:
+        unconfirmed = [x for x in ranked if x.matters and x.margin is None]
+        deciding = unconfirmed[:1] + [x for x in losses if x.direction][:1]
+    return list({x.metric: x for x in deciding + unknown[:1]}.values())
+
+
+def _rank_harm(found: Evidence) -> tuple[bool, float]:
+    """Return a key that sorts the largest relative loss on held-out data first."""
+    return is_training_metric(found.metric), -found.harm / found.scale
 
 
 def _suggest_alternative(results: Measurements, name: str) -> str:

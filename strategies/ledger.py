@@ -19,6 +19,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason
 
+from .reporting.envelopes import Envelopes, estimate_envelopes
 from .reporting.value_sizes import measure_content
 
 Direction = Literal["up", "down"]
@@ -34,6 +35,8 @@ _MAX_ARRAY_ROWS = 1 << 17
 #: They also choose the keys of their metrics; further ones count under an empty key.
 _MAX_KEYS = 1 << 10
 _MAX_KEY_LENGTH = 100
+#: If Flower's overhead lowers a ratio below this share, reports give both ratios.
+NOTABLE_NETWORK_SHARE = 0.8
 _MOMENTS = tuple(
     direction + more for direction in _DIRECTIONS for more in ("", "_dense")
 )
@@ -105,7 +108,8 @@ class Ledger:
 
     Sizes are the measured sizes of the arrays in the messages, including fl-lowrank's
     headers. Metrics and config values count in `summary` and `compute_ratio`, and
-    `count_values` lists them. Flower's overhead is estimated separately.
+    `count_values` lists them. `summary` counts whole messages, as ``fl-lowrank
+    compare`` does. Flower's overhead on the network is estimated separately.
 
     Attributes
     ----------
@@ -145,6 +149,7 @@ class Ledger:
     #: Bytes of metrics and config values by key, and of those without an `Entry`.
     _values: Counter[tuple[Direction, str]] = field(default_factory=Counter, init=False)
     _without_entry: Counter[Direction] = field(default_factory=Counter, init=False)
+    _envelopes: Envelopes = field(default_factory=Counter, init=False)
     #: Index in ``entries`` of the last reply, by client and purpose.
     _last: dict[tuple[str, Purpose], int] = field(
         default_factory=dict, init=False, repr=False, compare=False
@@ -221,6 +226,7 @@ class Ledger:
             "arrays": json.dumps(arrays),
             "causes": json.dumps(causes),
             "values": json.dumps([list(self._values.items()), self._without_entry]),
+            "envelopes": json.dumps(self._envelopes),
         }
 
     @classmethod
@@ -260,6 +266,7 @@ class Ledger:
         values, without_entry = json.loads(plain["values"])
         ledger._values.update({tuple(kind): size for kind, size in values})
         ledger._without_entry.update(without_entry)
+        ledger.add_envelopes(json.loads(plain["envelopes"]))
         return ledger
 
     def note(
@@ -268,10 +275,12 @@ class Ledger:
         direction: Direction,
         about: MessageContext,
         dense_bytes: int,
+        dense_sizes: Mapping[str, int] | None = None,
     ) -> None:
         """Record a message, with its records as the sender wrote them.
 
-        ``dense_bytes`` is the uncompressed size of its arrays.
+        ``dense_bytes`` is the uncompressed size of its arrays, and ``dense_sizes`` that
+        of each array. A message that plain Flower would not send has no such sizes.
         """
         content = message.content if message.has_content() else None
         size_bytes = 0
@@ -295,6 +304,11 @@ class Ledger:
         )
         if content is not None:
             self._add_values(direction, measure_content(content))
+            self.add_envelopes(estimate_envelopes(content, direction, dense_sizes))
+
+    def add_envelopes(self, envelopes: Mapping[str, int]) -> None:
+        """Count the bytes of messages beside their arrays and values."""
+        self._envelopes.update(envelopes)
 
     def note_values(self, direction: Direction, sizes: Counter[str]) -> None:
         """Record a message without arrays that belongs to no round, such as a query."""
@@ -548,22 +562,53 @@ class Ledger:
         sent = self._sent[direction]
         return self._dense[direction] / sent if sent else 1.0
 
+    def count_message_bytes(self, direction: Direction) -> tuple[int, int]:
+        """Return the bytes of whole messages: as sent, and with plain Flower."""
+        sent, dense = self.count_traffic(direction)
+        envelopes = self._envelopes
+        return sent + envelopes[direction], dense + envelopes[f"plain {direction}"]
+
+    def has_usable_reply(self) -> bool:
+        """Return whether an update was accepted; without training, any reply."""
+        counts = Counter[tuple[Direction, Purpose]]()
+        for (_, direction, purpose), sums in self.totals.items():
+            counts[direction, purpose] += sums.num_messages
+        if counts["down", "train"] or counts["up", "train"]:
+            return counts["up", "train"] > sum(self.dropped.values())
+        return counts["up", "evaluate"] > 0
+
     def summary(self) -> str:
         """Return one line with the traffic and the compression ratios of the run."""
-        up, dense_up = self.count_traffic("up")
-        down, dense_down = self.count_traffic("down")
-        overall = _format_ratio(up + down, dense_up + dense_down)
+        up, plain_up = self.count_message_bytes("up")
+        down, plain_down = self.count_message_bytes("down")
+        if self.totals and not self.has_usable_reply():
+            return (
+                f"Clients sent {format_size(up)} and received {format_size(down)}; no "
+                "reply was usable, so the run has no compression ratio"
+            )
+        overall = _format_ratio(up + down, plain_up + plain_down)
         socket_up = sum(t.socket_up for t in self.totals.values())
         socket_down = sum(t.socket_down for t in self.totals.values())
-        socket_up += self._without_entry["up"]
-        socket_down += self._without_entry["down"]
-        return (
-            f"Clients sent {_format_traffic(up, dense_up)} and "
-            f"received {_format_traffic(down, dense_down)}; "
+        socket_up += self._without_entry["up"] + self._envelopes["network up"]
+        socket_down += self._without_entry["down"] + self._envelopes["network down"]
+        text = (
+            f"Clients sent {_format_traffic(up, plain_up)} and "
+            f"received {_format_traffic(down, plain_down)}; "
             f"overall compression ratio {overall}. Estimated traffic including "
             f"Flower's overhead: {format_size(socket_up)} up, "
             f"{format_size(socket_down)} down"
         )
+        network = socket_up + socket_down
+        plain_network = self._envelopes["plain network"]
+        if not plain_network:  # the entries were added without their messages
+            return text
+        plain_network += sum(self.count_traffic(d)[1] for d in _DIRECTIONS)
+        ratio = (plain_up + plain_down) / (up + down)
+        if plain_network / network < NOTABLE_NETWORK_SHARE * ratio:
+            text += (
+                f"; ratio on the network about {_format_ratio(network, plain_network)}"
+            )
+        return text
 
 
 def select_logged_metrics(metrics: Mapping[str, Any]) -> MetricRecord:

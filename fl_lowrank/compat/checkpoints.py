@@ -38,6 +38,7 @@ LEDGER_DEFAULTS = {
     "arrays": "[]",
     "causes": "[]",
     "values": "[[], {}]",
+    "envelopes": "{}",
 }
 
 

@@ -336,6 +336,23 @@ def estimate_socket_bytes(
     sizes = [150]
     if content is not None:
         sizes += _object_sizes(content, coalesced=coalesced)
+    return _add_requests(sizes, direction)
+
+
+def estimate_plain_overhead(
+    array_sizes: Mapping[str, int], num_records: int, direction: Literal["up", "down"]
+) -> int:
+    """Estimate what plain Flower adds to a message's data, in both directions."""
+    sizes = [150, 20 + num_records * (_LINK + _ENTRY), *[25] * num_records]
+    for name, size in array_sizes.items():
+        sizes[1] += _LINK + len(name)
+        if size:  # equal arrays are sent once
+            sizes += _array_object_sizes(NPY_HEADER_BYTES + size)
+    return sum(_add_requests(sizes, direction)) - sum(array_sizes.values())
+
+
+def _add_requests(sizes: list[int], direction: Literal["up", "down"]) -> SocketBytes:
+    """Return the bytes of the HTTP requests that carry objects of these sizes."""
     num_objects, total = len(sizes), sum(sizes)
     if direction == "down":  # the client polls, downloads each object, and confirms
         return SocketBytes(1800 + 931 * num_objects, 500 + 198 * num_objects + total)

@@ -168,10 +168,12 @@ class Inbox:
         """Count a reply; the arrays of a compressed one count once it is valid."""
         ledger = self.run_state.ledger
         if pending.request is not NO_REQUEST and is_compressed(reply):
-            ledger.note(reply, "up", pending, pending.sent.num_bytes)
+            ledger.note(
+                reply, "up", pending, pending.sent.num_bytes, pending.sent.sizes
+            )
             return
         model = Model(dict(reply.content.array_records.items()))
-        ledger.note(reply, "up", pending, model.num_bytes)
+        ledger.note(reply, "up", pending, model.num_bytes, model.sizes)
         # Arrays that the client has left out count toward the uncompressed size.
         if OMITTED_KEY in reply.content.config_records:
             size = reply.content.config_records.pop(OMITTED_KEY).get(OMITTED_KEY)

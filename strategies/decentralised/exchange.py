@@ -220,7 +220,7 @@ class RelayExchange:
             "train" if purpose == TRAIN else "evaluate",
             capabilities=self.registry.capabilities(node),
         )
-        self.ledger.note(message, direction, client, self._dense)
+        self.ledger.note(message, direction, client, self._dense, {"": self._dense})
 
 
 def _reply_bytes(message: Message) -> bytes:

@@ -42,6 +42,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
 from ..ledger import Purpose
 from ..messaging.matching import is_compressed
+from ..reporting.envelopes import LEGACY_CALL
 from ..reporting.value_sizes import measure_value
 from ..running.run import Run
 from ..running.settings import DEFAULT_SCALE_KEY
@@ -207,6 +208,7 @@ class Calls:
             model = self.read_model(sent) if compresses else _as_bytes(sent)
             call = Call(self._message(node, purpose, model, ins.config), cid, sent)
             self._open.append(call)
+            run.state.ledger.add_envelopes(LEGACY_CALL)
             if call.trains:
                 self._trained[cid] = registry.client_key(node), describe_form(sent)
             # The evaluation's bytes are those that the strategy has configured.

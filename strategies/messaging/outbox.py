@@ -21,6 +21,7 @@ from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 from ..ledger import Purpose
+from ..reporting.envelopes import REGISTRATION
 from .in_flight import SentMessage
 from .matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from .plain_downlink import Batch, Costs
@@ -88,6 +89,8 @@ class Outbox:
         if not messages:
             return []
         state = self.state
+        for _ in range(state.registry.take_num_requests()):
+            state.ledger.add_envelopes(REGISTRATION)
 
         # Select the messages whose clients can take a request now.
         self._add_implied_patterns(messages)
@@ -313,7 +316,9 @@ class Outbox:
         """Count a message, and keep what its reply or a second message will need."""
         ledger = self.state.ledger
         counted = replace(pending, purpose=counts_as)
-        ledger.note(message, "down", counted, pending.sent.num_bytes)
+        ledger.note(
+            message, "down", counted, pending.sent.num_bytes, pending.sent.sizes
+        )
         sent = SentMessage(message.metadata, pending, counts_as)
         if pending.request is NO_REQUEST:
             assert pending.bypass is not None

@@ -19,6 +19,7 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire.requests import REQUEST_KEY
 
 from ..aggregation.clipping import ClippingBound
 from ..ledger import Direction, Ledger, MessageContext
@@ -195,7 +196,8 @@ class RunState:
     ) -> None:
         """Count a message that no request accounts for, such as a query.
 
-        By default the message counts for the round of the last message.
+        By default the message counts for the round of the last message. `Outbox`
+        counts the registrations.
         """
         if message.has_content() and message.content.array_records:
             if round_ is None:
@@ -204,10 +206,10 @@ class RunState:
             node = metadata.src_node_id if direction == "up" else metadata.dst_node_id
             model = Model(dict(message.content.array_records.items()))
             context = MessageContext(self.registry.client_key(node), round_, "evaluate")
-            self.ledger.note(message, direction, context, model.num_bytes)
+            self.ledger.note(message, direction, context, model.num_bytes, model.sizes)
             costs = list_uncompressed(model.sizes, Reason.OTHER_MESSAGE)
             self.ledger.add_arrays(direction, costs)
-        elif message.has_content():
+        elif message.has_content() and REQUEST_KEY not in message.content:
             self.ledger.note_values(direction, measure_content(message.content))
 
     def overtake_requests(self, messages: Sequence[SentMessage]) -> None:

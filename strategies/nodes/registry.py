@@ -73,6 +73,7 @@ class ClientRegistry:
         self._holders: dict[str, int] = {}  # the registered nodes, by client key
         self._deployed: list[int] = []  # the nodes that have a start time
         self._logged_reasons = set[str]()
+        self._num_requests = 0
 
     def state_json(self) -> str:
         """Return the deployed nodes' registrations as JSON, for a checkpoint.
@@ -177,6 +178,7 @@ class ClientRegistry:
 
         Each node has a nonce of its own, so that no other node can reuse its proof.
         """
+        self._num_requests += 1
         record = self._nodes[node]
         if not record.proof.nonce and self.needs_proofs and self.needs_proofs():
             record.proof = record.proof._replace(nonce=secrets.token_hex(16))
@@ -189,6 +191,11 @@ class ClientRegistry:
             follows_model=self.is_resumed or record.has_model,
             nonce=record.proof.nonce,
         ).pack()
+
+    def take_num_requests(self) -> int:
+        """Return the number of requests since the last call, for the ledger."""
+        count, self._num_requests = self._num_requests, 0
+        return count
 
     def record_asked(self, node: int, message_id: str | None = None) -> None:
         """Record a request, with its message ID if the answer can still be pulled."""

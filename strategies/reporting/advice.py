@@ -267,18 +267,19 @@ class Advice:
         self._summary = ledger.summary()
         if self._summary == last:
             return
-        low = self._list_low_ratios(ledger)
-        for direction in self._advise_initial_arrays(ledger):
-            low.pop(direction, None)  # its table would say the same
-        shown = {direction: low[direction][:_NUM_ROWS] for direction in low}
-        self._log_table(INFO, ledger, shown)
+        if ledger.has_usable_reply():
+            low = self._list_low_ratios(ledger)
+            for direction in self._advise_initial_arrays(ledger):
+                low.pop(direction, None)  # its table would say the same
+            shown = {direction: low[direction][:_NUM_ROWS] for direction in low}
+            self._log_table(INFO, ledger, shown)
         self._warn_of_large_values(ledger)
         log(INFO, "Compressed: %s", self._summary)
 
     def _advise_initial_arrays(self, ledger: Ledger) -> list[Direction]:
         """Say how to avoid a costly initial model; return where it dominates."""
-        sent_up, dense_up = ledger.count_traffic("up")
-        sent_down, dense_down = ledger.count_traffic("down")
+        sent_up, dense_up = ledger.count_message_bytes("up")
+        sent_down, dense_down = ledger.count_message_bytes("down")
         total = sent_up + sent_down
         cost = estimate_initial_cost(ledger.entries, ledger.arrays())
         size = cost.total

@@ -167,3 +167,5 @@ def main(grid, context):
             "fedbuff": FedBuff(concurrency=2, buffer_size=2),
         }[form]
         wrap(strategy).start(grid, arrays, NUM_ROUNDS, evaluate_fn=evaluate)
+    if context.run_config.get("fault") == "save":
+        torch.save(arrays, "no such folder/model.pt")

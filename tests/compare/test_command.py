@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import json
 import shlex
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from flwr.server import Server
@@ -14,6 +16,7 @@ from fl_lowrank.__main__ import main
 from fl_lowrank.compare import AppError, compare_app, grid, runs
 from fl_lowrank.compare.app import read_app
 from fl_lowrank.compare.command import parse_config
+from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.strategies import Compressed
@@ -233,3 +236,20 @@ def test_a_request_that_cannot_be_sent_is_explained():
         compare_app(
             build_strategy, lambda context: Client(context).to_client(), num_rounds=1
         )
+
+
+@pytest.mark.parametrize("form", ["strategy", "server", "workflow"])
+def test_a_crash_after_the_last_round_keeps_the_runs(form, capsys):
+    config = {"form": form, "fault": "save"}
+    comparison = compare_app(".", run_config=config, presets=["default"], control=False)
+    assert not comparison.list_violations()
+    assert comparison.effects["default"].ratio > 2
+    assert "crashed after round 3" in str(comparison)
+    assert "RuntimeError" in str(comparison)
+    assert "The other 2 runs will take about" in capsys.readouterr().err
+
+
+def test_a_crash_that_only_compression_causes_is_not_excused():
+    job = Job(read_app(Path.cwd(), {}), {"preset": "default"}, 0)
+    assert not job.excuses("KeyError: 'w'")
+    assert replace(job, plain_crash="KeyError: 'b'").excuses("KeyError: 'w'")

@@ -165,3 +165,29 @@ def test_equal_curves_are_visible_at_whole_rounds(curve, tmp_path, monkeypatch):
     panel = image.imread(tmp_path / "server-loss.png")[:330, :550, :3]
     for color in colormaps["tab10"].colors[:3]:
         assert np.isclose(panel, color, atol=0.01).all(axis=2).sum() > 10
+
+
+@pytest.mark.parametrize("name", ["dice_ce", "bce_dice", "dice_focal", "l1_ssim"])
+def test_a_name_that_suggests_both_directions_has_none(name):
+    curves = ([{f"server {name}": [1, last]}] * 3 for last in (0.3, 0.9))
+    assert compare(*curves, tolerances={name: 0.01}).list_violations()
+
+
+def test_a_sentence_names_the_largest_loss_and_a_large_unknown_change():
+    changes = {"auroc": 0.011, "f1": -0.009, "precision": -0.037, "accuarcy": -0.03}
+    plain = {f"evaluate {name}": [0.4, 0.8] for name in changes}
+    ours = {f"evaluate {name}": [0.4, 0.8 + gap] for name, gap in changes.items()}
+    verdict = compare([plain], [ours]).verdicts["default"]
+    assert verdict.kind == "undecided"
+    assert "The precision is 3.7 points lower. The accuarcy is 3." in verdict.sentence
+    assert "f1" not in verdict.sentence
+
+
+def test_the_report_gives_the_ratio_on_the_network_only_if_it_is_much_lower():
+    comparison = compare(*[[{"server accuracy": [0.5, 0.9]}]] * 2)
+    # (100,000 + 11,000) / (2,000 + 11,000)
+    assert "8.5x less traffic with default" in " ".join(str(comparison).split())
+    for run in (*comparison.runs[PLAIN], *comparison.runs["default"]):
+        for call in run.calls:
+            call.overhead = 400
+    assert "overhead" not in str(comparison)

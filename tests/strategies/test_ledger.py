@@ -251,3 +251,12 @@ def test_correcting_many_entries_takes_linear_time() -> None:
         ledger.correct(MessageContext(client, 1, "train"), 5000)
     assert time.process_time() - begin < 1.0
     assert ledger.round(1)["bytes_up_dense"] == 5000 * len(clients)
+
+
+def test_a_run_without_a_usable_reply_has_no_ratio() -> None:
+    ledger = Ledger([Entry(1, "partition-0", "down", "train", 51, 400_000)])
+    assert ledger.summary().endswith("so the run has no compression ratio")
+    ledger.add(Entry(1, "partition-0", "up", "train", 100, 400_000))
+    assert "overall compression ratio" in ledger.summary()
+    ledger.add_dropped(1)
+    assert "x" not in ledger.summary()

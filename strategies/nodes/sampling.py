@@ -83,6 +83,9 @@ class OrderedGrid(ForwardingGrid):
             # A quarter of the wait, so that one hanging node does not use it up.
             seconds = max(self._deadline - time.monotonic(), 0.0)
             wait = min(self._wait / 4, seconds)
+            # A simulation starts Ray in another thread meanwhile, which draws its ports
+            # from the global generator. That must not change the sample.
+            random_state = random.getstate()
             try:
                 nodes = self._registrar.refresh(
                     self._grid,
@@ -93,6 +96,8 @@ class OrderedGrid(ForwardingGrid):
                 )
             except ProtocolError as error:
                 self._registration_error = error
+            if overrides.active.seeds_sampling:
+                random.setstate(random_state)
         if nodes is None:
             nodes = sorted(self._grid.get_node_ids())
         if time.monotonic() >= self._deadline:

@@ -216,3 +216,17 @@ def test_pull_messages_accepts_the_arguments_of_all_flower_versions() -> None:
     assert len(list(ordered.pull_messages([first]))) == 1
     assert len(list(ordered.pull_messages(reply_to_message_ids=[first, second]))) == 1
     assert len(list(ordered.pull_messages())) == 1
+
+
+def test_draws_of_another_thread_during_registration_do_not_change_the_sample() -> None:
+    class StartingRay(LoopbackGrid):
+        def send_and_receive(self, messages, **options):
+            random.randint(10_000, 65_535)
+            return super().send_and_receive(messages, **options)
+
+    samples = []
+    for kind in LoopbackGrid, StartingRay:
+        strategy = Compressed(FedAvg(fraction_train=0.25, fraction_evaluate=0.0))
+        train(strategy, grid=kind(quadratic_app(), 12), num_rounds=1)
+        samples.append(set(strategy.ledger.clients))
+    assert samples[0] == samples[1]

@@ -77,8 +77,9 @@ def train(
     downlink: str | bool | None = None,
     segments: int = 1,
     important: float = 1.0,
+    has_initial: bool = True,
 ) -> Run:
-    """Fine-tune on clients that already have the initial global model.
+    """Fine-tune on clients that have the initial global model, or else download it.
 
     Without ``every_round``, only the final model is evaluated.
 
@@ -89,7 +90,8 @@ def train(
     network, samples = task.network, task.samples
     trained = {n: p for n, p in network.named_parameters() if p.requires_grad}
     first = ArrayRecord({n: p.detach().clone() for n, p in trained.items()})
-    app = ClientApp(mods=[CompressionMod(initial_arrays=lambda context: first)])
+    initial = (lambda context: first) if has_initial else None
+    app = ClientApp(mods=[CompressionMod(initial_arrays=initial)])
 
     def load(arrays: ArrayRecord) -> None:
         network.load_state_dict(arrays.to_torch_state_dict(), strict=False)

@@ -10,7 +10,9 @@ import re
 import shutil
 import sys
 from pathlib import Path
+from typing import Any
 
+from bs4 import BeautifulSoup
 from docutils import nodes
 from docutils.utils.math.latex2mathml import tex2mathml
 from sphinx.application import Sphinx
@@ -58,14 +60,31 @@ def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
     """Append a hidden toctree to the README for each section of the manual's index."""
     if name != "README":
         return
-    toctrees = [":hidden:\n\ndocs/index\n"]
+    toctrees = [":hidden:\n\n"]
     for group, title, page in _ENTRY.findall(_INDEX.read_text("utf-8")):
         if group:
             toctrees.append(f":hidden:\n:caption: {group}\n\n")
         else:
             path = posixpath.normpath(f"docs/{page}")
             toctrees[-1] += f"{title.replace('`', '')} <{path}>\n"
+    toctrees[0] += "All pages <docs/index>\n"
     source[0] += "".join(f"\n```{{toctree}}\n{tree}```\n" for tree in toctrees)
+
+
+def collapse_groups(
+    app: Sphinx, page: str, template: str, context: dict[str, Any], doctree: object
+) -> None:
+    """Fold each group of the sidebar, except the one with the current page."""
+    tree = BeautifulSoup(context.get("furo_navigation_tree", ""), "html.parser")
+    for caption in tree.select("p.caption"):
+        pages = caption.find_next_sibling("ul")
+        assert pages is not None
+        group = caption.wrap(tree.new_tag("details"))
+        caption.name = "summary"
+        group.append(pages)
+        if pages.select(".current"):
+            group["open"] = ""
+    context["furo_navigation_tree"] = str(tree)
 
 
 def copy_home_page(app: Sphinx, error: Exception | None) -> None:
@@ -85,4 +104,5 @@ def setup(app: Sphinx) -> None:
     """Register this file's event handlers."""
     app.add_html_math_renderer("mathml", (write_mathml, None), (write_mathml, None))
     app.connect("source-read", add_navigation)
+    app.connect("html-page-context", collapse_groups, priority=600)  # after the theme
     app.connect("build-finished", copy_home_page)

@@ -130,11 +130,11 @@ class Compressed(Strategy):
         a compressor object. Its parameters may follow schedules, as in
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
         ``"auto"`` compresses up to 100x, within an error target that relaxes over 20
-        rounds. From a client's second update on, a large model spends about one bit per
-        entry on that target. With server momentum or an adaptive server optimizer,
-        which amplify compression errors, and without error feedback, the target neither
-        relaxes nor has that limit. The same holds for a client that has been absent for
-        over ten rounds, or has no state.
+        rounds. From a client's second update on, a bit limit lets a large model spend
+        only about one bit per entry on that target. With server momentum or an adaptive
+        server optimizer, which amplify compression errors, and without error feedback,
+        the target stays tight and has no bit limit. The same holds for a client that
+        has long been absent, or has no state.
         ``"identity()"`` sends updates losslessly. ``None`` or ``"none"`` leaves all
         messages as in plain Flower, and only counts their bytes.
     feedback : str
@@ -427,8 +427,8 @@ class Compressed(Strategy):
             A checkpoint to resume from. It restores the global model, the server's
             error-feedback state, the inner strategy's state and the earlier metrics.
         evict : str or sequence of str
-            Keys of clients to remove from the checkpoint's feedback state, as in
-            `evict`.
+            Keys of clients whose reference and error-feedback state the server drops
+            when it resumes. They start from zero if they return.
 
         Raises
         ------

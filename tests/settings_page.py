@@ -27,14 +27,16 @@ _INTRODUCTION = """\
 
 # Settings and metrics
 
-For advice, see [Choosing and tuning compression](tuning.md). For
+For advice, see [Checking and tuning](tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
 """
 _COMPACT = defaults.PRESETS["compact"]
 _DEFAULTS = f"""\
 ## Default compressors
 
-The first row that applies selects what `"auto"` stands for.
+The first row that applies selects what `"auto"` stands for. With Flower's
+[client-side clipping](privacy.md#central-differential-privacy), the uplink is top-k in
+every row.
 
 | Case | Uplink | Downlink |
 |---|---|---|

@@ -24,15 +24,22 @@ PLAIN_LINKS = {"uplink": "identity()", "downlink": "identity()"}
 DEFAULT_LINKS = {"uplink": AUTO, "downlink": AUTO}
 #: Written out, so that a change of the preset outdates only the preset's runs.
 COMPACT_LINKS = PRESETS["compact"]._asdict()
+_PLAIN = PLAIN_LINKS | {"has_initial": False}
+#: The default settings, without and with ``initial_arrays`` on the clients.
+DOWNLOADING = DEFAULT_LINKS | {"has_initial": False}
+LOADING = DEFAULT_LINKS | {"has_initial": True}
 _LINKS = {
-    "uncompressed": PLAIN_LINKS,
-    "default": DEFAULT_LINKS,
-    "compact": COMPACT_LINKS,
+    "uncompressed": _PLAIN,
+    "default": DOWNLOADING,
+    "default, with `initial_arrays`": LOADING,
+    "compact, with `initial_arrays`": COMPACT_LINKS | {"has_initial": True},
 }
 _NUM_ROUNDS, _NUM_CLIENTS, _NUM_STEPS = 4, 3, 4
 
 
-def measure_images(uplink: str, downlink: str, seed: int) -> Figures:
+def measure_images(
+    uplink: str, downlink: str, seed: int, *, has_initial: bool
+) -> Figures:
     """Return the loss after each round, and the kilobytes per client and round."""
     run = pretrained.train(
         pretrained_models.build_whole_model_task(num_clients=_NUM_CLIENTS, seed=seed),
@@ -41,6 +48,7 @@ def measure_images(uplink: str, downlink: str, seed: int) -> Figures:
         num_rounds=_NUM_ROUNDS,
         num_steps=_NUM_STEPS,
         downlink=downlink,
+        has_initial=has_initial,
     )
     losses = {f"loss {i}": loss for i, loss in enumerate(run.losses)}
     return losses | {"kilobytes": run.kilobytes, "seconds": run.seconds}
@@ -48,20 +56,20 @@ def measure_images(uplink: str, downlink: str, seed: int) -> Figures:
 
 def compute_image_ratio(results: Results, links: Settings) -> float:
     """Return the total compression ratio of the image task."""
-    return results.divide(["kilobytes"], PLAIN_LINKS, links)
+    return results.divide(["kilobytes"], _PLAIN, links)
 
 
 def compute_loss_change(results: Results, links: Settings) -> float:
     """Return by what fraction the final loss exceeds the uncompressed one."""
     final = f"loss {_NUM_ROUNDS}"
-    return results.average(final, **links) / results.average(final, **PLAIN_LINKS) - 1.0
+    return results.average(final, **links) / results.average(final, **_PLAIN) - 1.0
 
 
 def compute_delay(results: Results, links: Settings) -> float:
     """Return the most rounds by which the mean loss trails the uncompressed one."""
     plain, own = (
         [results.average(f"loss {i}", **x) for i in range(_NUM_ROUNDS + 1)]
-        for x in (PLAIN_LINKS, links)
+        for x in (_PLAIN, links)
     )
     return max(0.0, *pretrained.rounds_behind(plain, own))
 

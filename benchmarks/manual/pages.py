@@ -9,7 +9,7 @@ from .picture import draw_comparison
 from .results import ROOT
 from .summary import SUMMARIES
 
-PAGES = ROOT / "README.md", ROOT / "docs" / "benchmarks.md"
+PAGES = ROOT / "README.md", ROOT / "docs" / "limits.md", ROOT / "docs" / "benchmarks.md"
 PICTURE = ROOT / "docs" / "comparison.png"
 _BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 

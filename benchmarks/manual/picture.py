@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from itertools import groupby
 from pathlib import Path
 from statistics import fmean
@@ -43,19 +44,45 @@ def compute_digest(results: Results) -> str:
     return hashlib.sha256(repr(figures).encode()).hexdigest()
 
 
+def _label_point(
+    axes: Axes, method: comparison.Method, point: tuple[float, float], color: str
+) -> None:
+    """Write next to a point what tells it from the others of its family."""
+    if fraction := re.search(r"fraction=([\d.]+)", method.spec):
+        text, offset, side = f"{100 * float(fraction[1]):g}%", (7, -10), "left"
+    elif rank := re.search(r"rank=(\d+)", method.spec):
+        is_lowest = rank[1] == "1"
+        text, side = f"rank {rank[1]}", "left" if is_lowest else "right"
+        offset = (5, -11) if is_lowest else (-3, 6)
+    elif method.family.startswith("fl-lowrank"):
+        text, offset, side = method.family.partition(", ")[2], (3, 8), "left"
+    else:
+        text, offset, side = method.family, (-5, -13), "right"
+        if method.family.startswith("EDEN"):
+            offset, side = (6, -11), "left"
+    axes.annotate(
+        text, point, offset, textcoords="offset points", ha=side, color=color, size=8
+    )
+
+
 def _draw_task(axes: Axes, results: Results, task: str) -> None:
     plain = results.average("quality", task=task, **comparison.PLAIN.settings)
     axes.axhline(plain, color="black", linewidth=0.7, linestyle=":")
     for family, members in groupby(comparison.list_methods(task), lambda m: m.family):
         methods, (color, marker) = list(members), _STYLES[family]
         gaps = [comparison.list_gaps(results, task, method) for method in methods]
+        sizes = [results.average("megabytes", task=task, **m.settings) for m in methods]
+        qualities = [plain + fmean(x) for x in gaps]
+        for method, *point in zip(methods, sizes, qualities, strict=True):
+            _label_point(axes, method, (point[0], point[1]), color)
         axes.errorbar(
-            [results.average("megabytes", task=task, **m.settings) for m in methods],
-            [plain + fmean(x) for x in gaps],
+            sizes,
+            qualities,
             [compute_standard_error(x) for x in gaps],
             color=color,
             marker=marker,
-            markersize={"*": 16, "P": 10}.get(marker, 6),
+            markersize={"*": 12, "P": 8}.get(marker, 6),
+            zorder=2 if color == "tab:red" else 3,  # the smaller markers stay visible
             linewidth=1.0,
             linestyle="-" if len(methods) > 1 else "",
             label=family,
@@ -64,6 +91,7 @@ def _draw_task(axes: Axes, results: Results, task: str) -> None:
     axes.set_xlabel("Total traffic in both directions (MB, log scale)")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.yaxis.set_inverted(task == "distilgpt2")  # better is up in both panels
+    axes.margins(y=0.1)  # room for the labels
     axes.grid(alpha=0.25)
 
 

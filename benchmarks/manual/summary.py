@@ -1,4 +1,4 @@
-"""The README's results, round times and costs; each links to its evidence."""
+"""The headline results, round times and costs; each links to its evidence."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .results import TIMES, Results, Settings, format_table
 
 
-def _link(title: str, section: str) -> str:
-    return f"[{title}](docs/benchmarks.md#{section})"
+def _link(title: str, section: str, folder: str = "docs/") -> str:
+    return f"[{title}]({folder}benchmarks.md#{section})"
 
 
 def _format_range(values: Sequence[float], spec: str, unit: str = "") -> str:
@@ -43,19 +43,27 @@ def _describe_large_models(runs: Results) -> list[str]:
         large_training.list_gaps(runs, x, DEFAULT_LINKS, PLAIN_LINKS) for x in tasks
     ]
     return _format_row(
-        _link("A few sites with a large model", "training-large-models")
-        + ": networks of 1 to 5 million weights, 6 to 12 rounds",
+        _link("A few sites", "training-large-models")
+        + ": networks of 1 to 5 million weights",
         [large_training.compute_total_ratio(runs, task) for task in tasks],
         _format_points(gaps),
     )
 
 
-def _describe_fine_tuning(runs: Results) -> list[str]:
+def _describe_embedding(runs: Results) -> list[str]:
+    gaps = large_training.list_gaps(runs, "embedding", DEFAULT_LINKS, PLAIN_LINKS)
     return _format_row(
-        _link("Fine-tuning from a common checkpoint", "pretrained-models")
-        + ": 22 million weights, 4 rounds",
-        [fine_tuning.compute_image_ratio(runs, DEFAULT_LINKS)],
-        f"loss {fine_tuning.compute_loss_change(runs, DEFAULT_LINKS):+.1%}",
+        "The same, with an embedding table",
+        [large_training.compute_total_ratio(runs, "embedding")],
+        f"loss {fmean(gaps):+.1f}%",
+    )
+
+
+def _describe_fine_tuning(runs: Results, title: str, settings: Settings) -> list[str]:
+    return _format_row(
+        title,
+        [fine_tuning.compute_image_ratio(runs, settings)],
+        f"loss {fine_tuning.compute_loss_change(runs, settings):+.1%}",
     )
 
 
@@ -83,37 +91,51 @@ def summarize_results(results: Mapping[str, Results]) -> str:
         ("Federation", "Total ratio", "Quality against plain Flower"),
         [
             _describe_large_models(results["large-training"]),
-            _describe_fine_tuning(results["pretrained"]),
+            _describe_embedding(results["large-training"]),
+            _describe_fine_tuning(
+                results["pretrained"],
+                _link("Fine-tuning", "pretrained-models")
+                + ": 22 million weights, 4 rounds",
+                fine_tuning.DOWNLOADING,
+            ),
+            _describe_fine_tuning(
+                results["pretrained"],
+                "The same, with the third line",
+                fine_tuning.LOADING,
+            ),
             _describe_large_fleets(results["cross-device"]),
             _describe_short_runs(results["short-runs"]),
         ],
     )
 
 
-def _compare_seconds(runs: Results, setup: Settings, rounds: tuple[int, ...]) -> str:
-    plain, compressed = (
+def _average_seconds(runs: Results, setup: Settings) -> tuple[float, float]:
+    """Return the mean time of the later rounds: compressed, and with plain Flower."""
+    compressed, plain = (
         large_deployment.list_by_round(
-            runs, "seconds", rounds, {**setup, "compressed": flag}
+            runs, "seconds", large_deployment.LATER, {**setup, "compressed": flag}
         )
-        for flag in (False, True)
+        for flag in (True, False)
     )
-    return f"{fmean(compressed):.0f} s instead of {fmean(plain):.0f} s"
+    return fmean(compressed), fmean(plain)
 
 
 def summarize_round_times(results: Mapping[str, Results]) -> str:
-    """Return a list of the measured round times, against those of plain Flower."""
-    runs, lines = results["large-deployment"], []
-    for setup in large_deployment.SETUPS:
-        first = _compare_seconds(runs, setup, large_deployment.FIRST)
-        later = _compare_seconds(runs, setup, large_deployment.LATER)
-        label = large_deployment.describe_setup(setup)
-        lines.append(f"- {label}: **{later}**; in the first round, {first}.\n")
+    """Return a sentence with the best and the worst of the measured round times."""
     up, _ = deployment.LINKS[0]
     plain, compressed = results["slow-links"].select("seconds", mbit_up=up)
-    return (
-        f"{''.join(lines)}\nWith a {_link('small CNN', 'slow-links')} on a {up} Mbit/s "
-        f"uplink, a round takes **{compressed:.1f} s instead of {plain:.1f} s**.\n"
+    cases = [(compressed, plain, f"a CNN on a {up} Mbit/s uplink")]
+    for setup in large_deployment.SETUPS:
+        label = large_deployment.describe_setup(setup)
+        seconds = _average_seconds(results["large-deployment"], setup)
+        cases.append((*seconds, f"DistilGPT2; {label[0].lower()}{label[1:]}"))
+    cases.sort(key=lambda case: case[0] / case[1])
+    best, worst = (
+        f"**{own:.0f} s instead of {other:.0f} s** ({label})"
+        for own, other, label in (cases[0], cases[-1])
     )
+    link = _link("A deployed round", "slow-links")
+    return f"{link} takes at best {best}, and at worst {worst}.\n"
 
 
 def summarize_costs(results: Mapping[str, Results]) -> str:
@@ -124,15 +146,16 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
         1.0 / results["large-models"].compute_ratio(f"{end}_ram", model=ram.GPT2)
         for end in ("server", "client")
     )
+    cpu_time = _link("CPU time", "accuracy-and-traffic", "")
     return (
-        f"- {_link('CPU time', 'accuracy-and-traffic')}: {factors} times that of plain "
+        f"- {cpu_time}: {factors} times that of plain "
         "Flower, if clients train only briefly.\n"
-        f"- {_link('RAM', 'ram-and-cpu-time')}: with GPT-2, {server:.0%} of plain "
+        f"- {_link('RAM', 'ram-and-cpu-time', '')}: with GPT-2, {server:.0%} of plain "
         f"Flower's on the server, and {client:.0%} on a client.\n"
     )
 
 
-#: The functions that return the README's figures, by the names of their blocks.
+#: The functions that return the headline figures, by the names of their blocks.
 SUMMARIES = {
     "summary": summarize_results,
     "round-times": summarize_round_times,

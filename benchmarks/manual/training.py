@@ -99,8 +99,7 @@ def tabulate(results: Results) -> str:
     speed = median(list_break_even_speeds(results))
     return (
         f"{table}\nThe mean difference is {mean:+.2f} pp. The median [break-even speed]"
-        f"(#when-compression-saves-time) is {speed:.0f} Mbit/s, without Flower's "
-        "own time for the messages.\n"
+        f"(#when-compression-saves-time) is {speed:.0f} Mbit/s.\n"
     )
 
 

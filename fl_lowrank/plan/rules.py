@@ -429,7 +429,8 @@ class Reason(StrEnum):
     RESHAPED_REPLIES = Rule(
         "reshaped-replies",
         Mode.COMPRESSED,
-        "goes to clients whose reshaped arrays would bring its error into the model",
+        "is sent more precisely, since clients return arrays of other shapes, which "
+        "would carry the downlink's error into the model",
         "return the shapes that were received, or their leading slices",
         is_expected=True,
     )
@@ -496,7 +497,8 @@ class Reason(StrEnum):
     OWN_MODEL = Rule(
         "own-model",
         Mode.COMPRESSED,
-        "was sent to a minority of the round's clients, before release 0.9",
+        "was sent to a minority of the round's clients; only old checkpoints have this "
+        "reason",
         is_expected=True,
     )
     ALTERNATING = Rule(

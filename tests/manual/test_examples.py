@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import re
 import shutil
+import sys
 import tomllib
+import types
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import fixedclipping_mod
+from flwr.serverapp import ServerApp
 from flwr.serverapp import strategy as flower_strategies
 from flwr.serverapp.strategy import FedAvg
 
@@ -127,27 +130,51 @@ def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
     assert_quoted("privacy.md", "the same norm", caplog.text)
 
 
-def test_the_app_of_the_deployment_guide_trains_and_resumes(
-    caplog, monkeypatch, tmp_path
-):
-    monkeypatch.chdir(tmp_path)
-    exec(find_block("deployment.md", "python -c").split('"')[1], {})
-    client = run_block("deployment.md", "ClientApp(mods")["app"]
-    server = run_block("deployment.md", "ServerApp()")["app"]
-    project = tomllib.loads(find_block("deployment.md", "[tool.flwr.app]"))
-    config = project["tool"]["flwr"]["app"]["config"] | {"out": str(tmp_path / "run")}
-    nodes = [{"data-path": str(tmp_path / f"{i}.pt")} for i in range(2)]
-    inputs, targets = torch.load(tmp_path / "0.pt")
+@pytest.fixture
+def quickstart(monkeypatch, tmp_path):
+    """Return the names of the quickstart's two apps, and its run config."""
+    task = types.ModuleType("task")
+    vars(task).update(run_block("quickstart.md", "def build_model"))
+    monkeypatch.setitem(sys.modules, "task", task)
+    monkeypatch.setattr(Path, "home", lambda: tmp_path)
+    project = tomllib.loads(find_block("quickstart.md", "[tool.flwr.app]"))
+    return (
+        run_block("quickstart.md", "ClientApp(mods"),
+        run_block("quickstart.md", "ServerApp()"),
+        project["tool"]["flwr"]["app"]["config"],
+    )
 
-    def train(config):
-        caplog.clear()
-        grid = LoopbackGrid(client, 2, node_configs=nodes)
-        server(grid, Context(1, 0, {}, RecordDict(), config))
-        model = torch.load(tmp_path / "run" / "model.pt")
-        return torch.dist(inputs @ model["weight"].T + model["bias"], targets)
 
-    error = train(config)
-    assert error < 0.5 * targets.norm()
-    assert_quoted("deployment.md", "Clients sent", caplog.text)
-    assert train(config | {"num-rounds": 5}) < error
-    assert "starting with round 4" in caplog.text
+def test_the_app_of_the_quickstart_trains(caplog, quickstart):
+    client, server, config = quickstart
+    server["app"](
+        LoopbackGrid(client["app"], 3), Context(1, 0, {}, RecordDict(), config)
+    )
+    assert float(re.findall(r"'accuracy': '?([\d.e-]+)", caplog.text)[-1]) > 0.85
+    assert_quoted("quickstart.md", "Clients sent", caplog.text)
+
+
+def test_the_app_of_the_deployment_guide_resumes(caplog, quickstart, tmp_path):
+    client, names, _ = quickstart
+    names["app"] = ServerApp()
+    server = run_block("deployment.md", "@app.main()", **names)["app"]
+    for num_rounds in 2, 4:
+        context = Context(1, 0, {}, RecordDict(), {"num-rounds": num_rounds})
+        server(LoopbackGrid(client["app"], 2), context)
+    assert "starting with round 3" in caplog.text
+    model = ArrayRecord(torch.load(tmp_path / "fl" / "run" / "model.pt"))
+    assert names["task"].evaluate(4, model)["accuracy"] > 0.8
+
+
+def test_the_advice_for_lost_accuracy_is_more_precise_in_every_round():
+    def add_noise(weight):
+        return step(weight) + 0.02 * torch.randn_like(weight)
+
+    advice = find_block("tuning.md", 'uplink="waterfill').splitlines()[0]
+    names = {"Compressed": Compressed, "FedAvg": create_fedavg}
+    exec(advice, names)
+    errors = []
+    for strategy in names["strategy"], Compressed(create_fedavg()):
+        federate(strategy, add_noise, num_rounds=5)
+        errors.append([row["nmse"] for row in strategy.ledger.rounds()])
+    assert all(advised < default for advised, default in zip(*errors, strict=True))

@@ -1,6 +1,6 @@
-"""Renew the README's output of ``fl-lowrank compare``, in about five minutes.
+"""Renew the manual's output of ``fl-lowrank compare``, in about five minutes.
 
-Run ``python -m benchmarks.manual.readme`` after a change to the defaults or the table.
+Run ``python -m benchmarks.manual.compare_output`` after a change to the report.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ _COMMAND = "$ fl-lowrank compare examples/quickstart --seeds 3\n"
 
 
 def main() -> None:
-    """Run the README's command, and replace the rest of its code block."""
+    """Run the manual's command, and replace the rest of its code block."""
     comparison = compare_app(ROOT / "examples" / "quickstart", seeds=3)
     if comparison.is_interrupted or comparison.list_violations():
         raise SystemExit(str(comparison))
-    path = ROOT / "README.md"
+    path = ROOT / "docs" / "compare.md"
     before, rest = path.read_text("utf-8").split(_COMMAND)
     after = rest[rest.index("```") :]
     path.write_text(f"{before}{_COMMAND}{comparison}\n{after}", "utf-8", newline="\n")

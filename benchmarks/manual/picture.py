@@ -7,6 +7,7 @@ import re
 from itertools import groupby
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -36,6 +37,15 @@ _STYLES = {
     "fl-lowrank, default": ("tab:red", "*"),
     "fl-lowrank, compact": ("tab:red", "P"),
 }
+#: Where a label stands, in points, if it would cover something at the lower right.
+_OFFSETS = {
+    "plain Flower": (-1, 7),
+    "EDEN, 3 bits": (7, 6),
+    "default": (1, 8),
+    "compact": (-3, 7),
+    "rank 4": (-3, 7),
+    "5%": (-7, -3),
+}
 
 
 def compute_digest(results: Results) -> str:
@@ -44,25 +54,13 @@ def compute_digest(results: Results) -> str:
     return hashlib.sha256(repr(figures).encode()).hexdigest()
 
 
-def _label_point(
-    axes: Axes, method: comparison.Method, point: tuple[float, float], color: str
-) -> None:
-    """Write next to a point what tells it from the others of its family."""
+def _name_point(method: comparison.Method) -> str:
+    """Return what tells a method from the others of its family."""
     if fraction := re.search(r"fraction=([\d.]+)", method.spec):
-        text, offset, side = f"{100 * float(fraction[1]):g}%", (7, -10), "left"
-    elif rank := re.search(r"rank=(\d+)", method.spec):
-        is_lowest = rank[1] == "1"
-        text, side = f"rank {rank[1]}", "left" if is_lowest else "right"
-        offset = (5, -11) if is_lowest else (-3, 6)
-    elif method.family.startswith("fl-lowrank"):
-        text, offset, side = method.family.partition(", ")[2], (3, 8), "left"
-    else:
-        text, offset, side = method.family, (-5, -13), "right"
-        if method.family.startswith("EDEN"):
-            offset, side = (6, -11), "left"
-    axes.annotate(
-        text, point, offset, textcoords="offset points", ha=side, color=color, size=8
-    )
+        return f"{100 * float(fraction[1]):g}%"
+    if rank := re.search(r"rank=(\d+)", method.spec):
+        return f"rank {rank[1]}"
+    return method.family.removeprefix("fl-lowrank, ")
 
 
 def _draw_task(axes: Axes, results: Results, task: str) -> None:
@@ -73,8 +71,14 @@ def _draw_task(axes: Axes, results: Results, task: str) -> None:
         gaps = [comparison.list_gaps(results, task, method) for method in methods]
         sizes = [results.average("megabytes", task=task, **m.settings) for m in methods]
         qualities = [plain + fmean(x) for x in gaps]
-        for method, *point in zip(methods, sizes, qualities, strict=True):
-            _label_point(axes, method, (point[0], point[1]), color)
+        for method, size, quality in zip(methods, sizes, qualities, strict=True):
+            name = _name_point(method)
+            offset = _OFFSETS.get(name, (6, -11))
+            side = "left" if offset[0] > 0 else "right"
+            style: dict[str, Any] = {"ha": side, "color": color, "size": 8}
+            axes.annotate(
+                name, (size, quality), offset, textcoords="offset points", **style
+            )
         axes.errorbar(
             sizes,
             qualities,
@@ -91,7 +95,7 @@ def _draw_task(axes: Axes, results: Results, task: str) -> None:
     axes.set_xlabel("Total traffic in both directions (MB, log scale)")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.yaxis.set_inverted(task == "distilgpt2")  # better is up in both panels
-    axes.margins(y=0.1)  # room for the labels
+    axes.margins(0.1)  # room for the labels
     axes.grid(alpha=0.25)
 
 

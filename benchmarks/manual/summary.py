@@ -126,16 +126,17 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
     plain, compressed = results["slow-links"].select("seconds", mbit_up=up)
     cases = [(compressed, plain, f"a CNN on a {up} Mbit/s uplink")]
     for setup in large_deployment.SETUPS:
-        label = large_deployment.describe_setup(setup)
+        link, _, _ = large_deployment.describe_setup(setup).partition(",")
+        link = link.replace("No limit", "unlimited bandwidth")
         seconds = _average_seconds(results["large-deployment"], setup)
-        cases.append((*seconds, f"DistilGPT2; {label[0].lower()}{label[1:]}"))
+        cases.append((*seconds, f"DistilGPT2 with {link}"))
     cases.sort(key=lambda case: case[0] / case[1])
     best, worst = (
         f"**{own:.0f} s instead of {other:.0f} s** ({label})"
         for own, other, label in (cases[0], cases[-1])
     )
-    link = _link("A deployed round", "slow-links")
-    return f"{link} takes at best {best}, and at worst {worst}.\n"
+    subject = _link("A deployed round", "slow-links")
+    return f"{subject} takes at best {best}, and at worst {worst}.\n"
 
 
 def summarize_costs(results: Mapping[str, Results]) -> str:

@@ -177,7 +177,7 @@ def survey_this_machine(num_cores: int, num_gpus: int) -> Machine:
         if problem is not None:
             return Machine(num_cores, problem=problem)
         free_bytes.append(torch.cuda.mem_get_info(index)[0])
-    return Machine(num_cores, free_bytes)
+    return Machine(num_cores, free_bytes, None if free_bytes else NO_GPU)
 
 
 def _survey_cluster(address: str) -> list[Machine]:

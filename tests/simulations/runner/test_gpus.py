@@ -188,3 +188,10 @@ def test_ray_spreads_the_clients_over_two_logical_gpus(tmp_path, have, monkeypat
     flags = [*SMALL, "--num-clients", "6", "--out", str(tmp_path), "--name", "run"]
     assert main(flags) == 0
     assert sorted(path.read_text() for path in tmp_path.glob("*.gpus")) == ["6", "7"]
+
+
+def test_a_survey_that_finds_no_gpu_rejects_a_share(have):
+    have(gpus.survey_this_machine(4, 0))
+    assert place_clients("auto").num_gpus == 0
+    with pytest.raises(SimulationError, match="finds no GPU"):
+        place_clients("auto", 0.2)

@@ -136,7 +136,7 @@ def test_the_mods_call_of_get_parameters_shifts_no_seed(has_mod, seeds_calls):
 
     draws = []
     for settings in (None, {}):
-        mods = [CompressionMod()] if has_mod else []
+        mods = [CompressionMod(initial_arrays=True)] if has_mod else []
         app = ClientApp(lambda context: Site(context).to_client(), mods=mods)
         with Pairing(settings, 0) as pairing:
             clients = pairing.wrap_clients(
@@ -145,7 +145,8 @@ def test_the_mods_call_of_get_parameters_shifts_no_seed(has_mod, seeds_calls):
             grid = PairedGrid(clients, 2, pairing.recorder)
             run_server(grid, {"config": ServerConfig(2)})
         draws.append(pairing.record.curves["train draw"])
-    assert 1 in asked  # within a training request
+    # Flower asks one client in each run, and only a mod that opts in asks again.
+    assert (len(asked) > 2) == has_mod
     assert draws[0] == draws[1]
 
 

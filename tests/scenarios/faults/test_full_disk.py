@@ -68,7 +68,8 @@ def strategy(feedback: str = "ef", **settings: object) -> Compressed:
 
 def assert_warned(warnings: list[str], folder: Path) -> None:
     """Check for one warning that names the file, its size and the remedy."""
-    (line,) = warnings
+    # A process also warns once of its temporary file, in whichever test comes first.
+    (line,) = (line for line in warnings if "stay in RAM" not in line)
     assert re.search(rf"{folder}.* of \d{{7}} bytes \(File too large\)", line)
     assert re.search("make room, or name another", line, re.IGNORECASE)
 

@@ -71,7 +71,7 @@ class Effect:
     @property
     def has_notable_overhead(self) -> bool:
         """Whether a report must give the ratio on the network too."""
-        return self.ratio_network < NOTABLE_NETWORK_SHARE * self.ratio
+        return bool(self.ratio_network < NOTABLE_NETWORK_SHARE * self.ratio)
 
 
 def compute_effect(

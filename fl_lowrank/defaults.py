@@ -70,6 +70,11 @@ MAX_ABSENCE = 10
 ABSENCE_NMSE = {DEFAULT_UPLINK: 0.02, PRESETS["compact"].uplink: 0.1}
 
 
+def is_auto(setting: object) -> bool:
+    """Return whether a setting is ``"auto"``, in any case and with any padding."""
+    return isinstance(setting, str) and setting.strip().lower() == AUTO
+
+
 def selects_default_downlink(value: object) -> bool:
     """Return whether a ``downlink`` setting is True, also as a string."""
     return _read_switch(value) is True

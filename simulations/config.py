@@ -13,7 +13,13 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from fl_lowrank import feedback
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK, PRESETS, resolve_downlink_setting
+from fl_lowrank.defaults import (
+    AUTO,
+    DEFAULT_UPLINK,
+    PRESETS,
+    is_auto,
+    resolve_downlink_setting,
+)
 from fl_lowrank.parsing import names, values
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
@@ -28,11 +34,6 @@ from .training import OPTIMIZERS, PRECISIONS
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 #: No number in the run config may exceed this, unless its option sets another limit.
 option = functools.partial(options.option, most=1e9)
-
-
-def is_auto(text: str) -> bool:
-    """Return whether a spec string asks for the default."""
-    return text.strip().lower() == AUTO
 
 
 # Cached, since clients read the run config with every message.

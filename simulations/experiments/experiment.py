@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fl_lowrank.defaults import AUTO
-
 from ..command import check_overrides
 from ..config import Settings, default_run_config
 from ..results import folder_name, uplink_label
@@ -118,7 +116,7 @@ class Experiment:
 def _label_option(key: str, value: object, preset: str) -> str:
     if key != "uplink":
         return f"{key}={value}"
-    return preset if value == AUTO else str(value)
+    return uplink_label(str(value), preset)
 
 
 def _new_folder(setting: str, others: Collection[str]) -> str:

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from fl_lowrank.compressors import plugins
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK, is_auto
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find
 
 from ..command import FREE, add_folder_flags, output_folder
-from ..config import Settings, find_key, is_auto
+from ..config import Settings, find_key
 from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
 from ..main import COMMANDS, PAPERS

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.defaults import AUTO, resolve_downlink_setting
+from fl_lowrank.defaults import is_auto, resolve_downlink_setting
 from fl_lowrank.errors import SettingError
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
@@ -15,11 +15,6 @@ from fl_lowrank.types import Compressor
 from fl_lowrank.wire.payloads import Layout
 
 from .uplink import Uplink
-
-
-def is_auto(setting: object) -> bool:
-    """Whether the setting is ``"auto"``."""
-    return isinstance(setting, str) and setting.strip().lower() == AUTO
 
 
 def parse_downlink(

@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
+from fl_lowrank.defaults import is_auto
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.feedback_state.create import (
@@ -26,7 +27,7 @@ from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from ..inner import traits
-from ..messaging.downlink_setting import is_auto, parse_downlink
+from ..messaging.downlink_setting import parse_downlink
 from ..messaging.uplink import Uplink
 
 if TYPE_CHECKING:

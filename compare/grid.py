@@ -118,16 +118,15 @@ class PairedGrid(LoopbackGrid):
         self._waited = 0.0
         if direction == "down":
             call = self._recorder.add_call(message, self._index[node_id], self.exchange)
-            call.bytes_down = len(data) - _count_duplicates(message)
-            call.overhead = self._estimate_network(message, "down") - call.bytes_down
+            call.bytes_down, call.overhead = self._measure(message, len(data), "down")
             self._calls[message.metadata.message_id] = call
             timeout = min(self._timeout, message.metadata.ttl)
             timeout = self._refused_timeouts.pop(call.key, timeout)
             self._sent[message.metadata.message_id] = message.metadata, timeout
         else:
             call = self._calls.pop(message.metadata.reply_to_message_id)
-            call.bytes_up = len(data) - _count_duplicates(message)
-            call.overhead += self._estimate_network(message, "up") - call.bytes_up
+            call.bytes_up, overhead = self._measure(message, len(data), "up")
+            call.overhead += overhead
             call.seconds = record.seconds["mod"] - self._charged
             self._charged = record.seconds["mod"]
             if call.kind != "registration":
@@ -140,12 +139,16 @@ class PairedGrid(LoopbackGrid):
                 self._refused_timeouts[call.key] = timeout
         return data
 
-    def _estimate_network(self, message: Message, direction: Direction) -> int:
-        """Return the bytes that a message would cause in a deployment."""
+    def _measure(
+        self, message: Message, num_serialized: int, direction: Direction
+    ) -> tuple[int, int]:
+        """Return the bytes of a message, and those that a deployment would add."""
         content = message.content if message.has_content() else None
         coalesced = self._recorder.is_compressed
-        with self._recorder.charge("app"):
-            return sum(estimate_socket_bytes(content, direction, coalesced=coalesced))
+        with self._recorder.charge("app"):  # measuring is no cost of compression
+            size = num_serialized - _count_duplicates(message)
+            network = estimate_socket_bytes(content, direction, coalesced=coalesced)
+        return size, sum(network) - size
 
 
 def _count_duplicates(message: Message) -> int:

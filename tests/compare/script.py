@@ -90,6 +90,8 @@ def main():
     elif options.role == "client":
         client = client_fn(options.client_ID)
         fl.client.start_client(server_address=options.address, client=client)
+        if options.fault == "late":
+            raise OSError("no folder for the plots")
     elif options.role == "launcher":
         subprocess.run([sys.executable, __file__, "client", options.address])
     elif options.role == "start_simulation":

@@ -20,8 +20,8 @@ from fl_lowrank.compare.pairing import Pairing
 pytestmark = pytest.mark.ci
 
 
-def create_model(num_layers):
-    shapes = num_layers * [(80, 64), (64,)]
+def create_model(width):
+    shapes = 2 * [(80, width), (width,)]
     return [np.random.default_rng().standard_normal(s, np.float32) for s in shapes]
 
 
@@ -45,9 +45,9 @@ def answer(message, context):
     return Message(content, reply_to=message)
 
 
-def run(api, num_layers, settings):
+def run(api, width, settings):
     with Pairing(settings, 0) as pairing:
-        model = create_model(num_layers)
+        model = create_model(width)
         if api == "legacy":
             strategy = legacy.FedAvg(initial_parameters=ndarrays_to_parameters(model))
             grid = pairing.connect(ClientApp(lambda context: Client().to_client()), 2)
@@ -57,17 +57,16 @@ def run(api, num_layers, settings):
     return pairing
 
 
-@pytest.mark.parametrize("num_layers", [1, 6])
+@pytest.mark.parametrize(("width", "has_overhead"), [(32, True), (1024, False)])
 @pytest.mark.parametrize("api", ["message", "legacy"])
-def test_the_log_agrees_with_the_table(api, num_layers):
-    plain, compressed = (run(api, num_layers, x) for x in (None, {"preset": "default"}))
+def test_the_log_agrees_with_the_table(api, width, has_overhead):
+    plain, compressed = (run(api, width, x) for x in (None, {"preset": "default"}))
     effect = compute_effect([(plain.record, compressed.record)], {})
     (ledger,) = compressed._ledgers
     for direction, ratio in ("up", effect.ratio_up), ("down", effect.ratio_down):
         sent, dense = ledger.count_message_bytes(direction)
         assert dense / sent == pytest.approx(ratio, rel=0.03)
     ratios = re.findall(r"(?:compression ratio|about) ([\d.]+)x", ledger.summary())
-    expected = [effect.ratio, effect.ratio_network]
-    if num_layers > 1:  # the overhead is near the share from which the log gives it
-        expected = expected[: max(len(ratios), 1)]
+    assert effect.has_notable_overhead == has_overhead
+    expected = [effect.ratio, effect.ratio_network] if has_overhead else [effect.ratio]
     assert list(map(float, ratios)) == pytest.approx(expected, rel=0.05)

@@ -149,6 +149,23 @@ def test_a_script_may_stop_early_but_hides_no_crash(fault, error, address):
     assert bool(run.error) == bool(error)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("plain_crash", ["OSError: another text", ""])
+def test_a_late_crash_of_a_client_is_excused_if_plain_flower_has_it(
+    plain_crash, address
+):
+    client = f"main.py client {address} --fault late"
+    scripts = read_scripts("main.py", ["server", address], [client], 2)
+    job = Job(scripts, {"preset": "default"}, 0, adds_mod=True, plain_crash=plain_crash)
+    run = process.run_job(job, Workspace(scripts.folder, []), Progress(""), None)
+    crash = "OSError: no folder for the plots"
+    if plain_crash:
+        assert (run.num_rounds, run.error, run.late_error) == (3, "", crash)
+    else:
+        assert crash in run.error
+        assert not run.late_error
+
+
 def test_the_guard_covers_the_new_place_of_the_grpc_server(tmp_path_factory):
     folder = tmp_path_factory.mktemp("guard")
     package = folder / "flwr/compat/server/grpc_bidi"

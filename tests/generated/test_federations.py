@@ -112,7 +112,7 @@ def test_a_large_fleet_has_all_properties(front_end: str) -> None:
 def test_a_loop_with_a_silent_client_has_all_properties() -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), APPS_WITH_SILENT_CLIENT, 1, "silent")
-    assert any(tally.checks.values())
+    assert tally.checks["quiet rounds are cheap"]
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 import time
 from collections import Counter
@@ -260,3 +261,9 @@ def test_a_run_without_a_usable_reply_has_no_ratio() -> None:
     assert "overall compression ratio" in ledger.summary()
     ledger.add_dropped(1)
     assert "x" not in ledger.summary()
+
+
+def test_a_ledger_that_an_earlier_release_has_pickled_gives_its_summary() -> None:
+    ledger = Ledger([Entry(1, "partition-0", "up", "train", 100, 4000)])
+    del ledger._envelopes  # added in release 0.12
+    assert "compression ratio 40x" in pickle.loads(pickle.dumps(ledger)).summary()

@@ -118,7 +118,7 @@ def to_real(x: np.ndarray) -> np.ndarray:
     return np.asarray(real, np.float64)
 
 
-def _from_real(x: np.ndarray, dtype: str | np.dtype) -> np.ndarray:
+def from_real(x: np.ndarray, dtype: str | np.dtype) -> np.ndarray:
     is_complex = np.dtype(dtype).kind == "c"
     return np.array(x[..., 0] + 1j * x[..., 1] if is_complex else x, dtype)
 
@@ -140,7 +140,7 @@ def _create_array(app: App, index: int) -> np.ndarray:
     x = np.array(_STARTS.get(spec.behavior, np.asarray)(x))
     if spec.start == "infinite":
         x.reshape(-1)[::5] = -np.inf
-    return _from_real(x, spec.dtype)
+    return from_real(x, spec.dtype)
 
 
 def _count(spec: ArraySpec, shape: tuple[int, ...], steps: int) -> np.ndarray:
@@ -182,7 +182,7 @@ def _personalize_array(app: App, x: np.ndarray, index: int, client: int) -> np.n
         factor = 1.0 + 0.3 * np.tanh(_draw_normal(app, real.shape, index, 5, owner))
     else:
         factor = 1.0 + 0.02 * (client + 1) * (-1) ** client
-    return _from_real(factor * real, x.dtype)
+    return from_real(factor * real, x.dtype)
 
 
 def train_model(app: App, received: Model, client: int, round_: int) -> Model:
@@ -196,7 +196,7 @@ def train_model(app: App, received: Model, client: int, round_: int) -> Model:
         elif spec.is_float:
             step = _prepare_step(app, index, to_real(x), trained, client, round_)
             y = np.where(np.isinf(to_real(x)), to_real(x), BEHAVIORS[behavior](step))
-            y = _from_real(y, spec.dtype)
+            y = from_real(y, spec.dtype)
         elif behavior == "frozen":  # plain Flower has turned the array into floats
             y = np.array(np.rint(to_real(x)), spec.dtype)
         else:
@@ -235,7 +235,7 @@ def edit_model(app: App, model: Model, round_: int) -> Model:
     if app.edit == "none" or not round_ or round_ % 2:
         return {}
     return {
-        index: _from_real(np.asarray(EDITS[app.edit](to_real(x))), x.dtype)
+        index: from_real(np.asarray(EDITS[app.edit](to_real(x))), x.dtype)
         for index, x in model.items()
         if app.arrays[index].is_float and app.arrays[index].start != "infinite"
     }

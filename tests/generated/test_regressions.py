@@ -388,6 +388,20 @@ REGRESSIONS = {
         resume_after=1,
         is_killed=True,
     ),
+    "both parts of a complex number are clamped separately": App(
+        arrays=(
+            ArraySpec(
+                dtype="complex64",
+                behavior="symmetric",
+                other="clamped",
+                who="odd",
+                when="until 2",
+                role="uplink rule",
+            ),
+        ),
+        front_end="CompressedGrid",
+        rates="by client",
+    ),
 }
 
 

@@ -11,7 +11,7 @@ from itertools import groupby
 import numpy as np
 
 from tests.generated.app import App
-from tests.generated.behaviors import Model, to_real
+from tests.generated.behaviors import Model, from_real, to_real
 from tests.generated.front_ends import list_settings
 from tests.generated.properties.compare import (
     FRAMING_BYTES,
@@ -85,7 +85,9 @@ def check_unchanged(record: Record) -> Iterator[str]:
         spec = app.arrays[index]
         if trained.size and "clamped" in (spec.behavior, spec.other):
             # The client would have clamped the server's value, unlike its own copy.
-            origins.append(call.sent[index].clip(trained.min(), trained.max()))
+            parts, sent = to_real(trained), call.sent[index]
+            inside = to_real(sent).clip(parts.min(), parts.max())
+            origins.append(from_real(inside, sent.dtype))
         decoded = call.decoded[index][same]
         is_kept = any(is_equal(app, index, decoded, x[same]) for x in origins)
         if not is_kept and "non-negative" in (spec.behavior, spec.other):

@@ -45,12 +45,12 @@ def check_evaluations(link: SuperLink, caplog, event: Callable[[], None]) -> Non
     assert counts == ["aggregate_evaluate: Received 3 results and 0 failures"] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_evaluations_outlast_a_slow_evaluation_on_the_server(link, caplog) -> None:
     check_evaluations(link, caplog, lambda: time.sleep(2.2 * TIMEOUT))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_a_refused_evaluation_is_sent_again_after_a_prefetch(link, caplog) -> None:
     link.seconds[0] = 0.3
 
@@ -61,7 +61,7 @@ def test_a_refused_evaluation_is_sent_again_after_a_prefetch(link, caplog) -> No
     check_evaluations(link, caplog, lose_state)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_evaluations_outlast_the_wait_for_a_restarted_node(link, caplog) -> None:
     """The old node ID has evaluated too, and stays listed for a while."""
     old = link.contexts[0].node_id
@@ -75,7 +75,7 @@ def test_evaluations_outlast_the_wait_for_a_restarted_node(link, caplog) -> None
     departure.join()
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_evaluation_of_a_node_that_then_leaves_is_kept(link, caplog) -> None:
     def replace_node() -> None:
         time.sleep(TIMEOUT)
@@ -85,7 +85,7 @@ def test_the_evaluation_of_a_node_that_then_leaves_is_kept(link, caplog) -> None
     check_evaluations(link, caplog, replace_node)
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 @pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
 def test_fedbuff_keeps_updates_during_a_slow_evaluation(wrap, link: SuperLink) -> None:
     link.seconds = {1: 0.5, 2: 0.5}
@@ -100,7 +100,7 @@ def test_fedbuff_keeps_updates_during_a_slow_evaluation(wrap, link: SuperLink) -
     assert [row["staleness"] for row in metrics] == [0, 1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_fedbuff_keeps_the_update_of_a_node_that_then_leaves(link: SuperLink) -> None:
     link.seconds = {1: 0.3, 2: 0.3}
 

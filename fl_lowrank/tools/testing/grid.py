@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import wraps
-from threading import RLock
+from threading import RLock, current_thread
 from typing import Any, TypeAlias, TypeVar, cast
 
 from flwr.app import Context, Message, RecordDict, UserConfig
@@ -182,8 +182,10 @@ class LoopbackGrid(Network, Grid):
     def get_node_ids(self) -> list[int]:
         """Return the connected nodes, sorted by ID and not by partition."""
         # A strategy calls this before it creates messages. Another grid in this process
-        # may have changed the process-wide identity since the last call.
-        become_server(self._run.run_id)
+        # may have changed the process-wide identity since the last call. The legacy API
+        # also calls this from a daemon thread, which outlives a run that has raised.
+        if not current_thread().daemon:
+            become_server(self._run.run_id)
         return sorted(set(self.node_ids) - self.offline - self.gone)
 
     @synchronized

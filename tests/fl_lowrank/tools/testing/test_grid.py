@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from threading import Thread
 
 import numpy as np
 import pytest
@@ -360,6 +361,16 @@ def test_two_grids_in_one_process_keep_their_run_ids() -> None:
             grid=grid, initial_arrays=initial_arrays(), num_rounds=1
         )
     assert runs == [grids[0].run.run_id] * 2 + [grids[1].run.run_id] * 2
+
+
+def test_the_polls_of_a_crashed_legacy_server_do_not_disturb_a_later_run() -> None:
+    """Flower ends the daemon thread that lists the nodes only after a finished run."""
+    crashed, later = (LoopbackGrid(linear_app(), 2, seed=seed) for seed in (0, 1))
+    poll = Thread(target=crashed.get_node_ids, daemon=True)
+    poll.start()
+    poll.join()
+    message = Message(RecordDict(), later.node_ids[0], "train")
+    assert message.metadata.run_id == later.run.run_id
 
 
 def test_hooks_observe_messages_and_the_app_can_be_replaced() -> None:

@@ -166,6 +166,7 @@ def test_run_from_another_folder_writes_its_results(
         "rounds.jsonl",
         "run.ckpt",
         "run.ckpt.references",
+        "time.json",
     }
     assert len(RunFolder(folder).read_rounds()) == 3
     assert not outcome.processes_left()

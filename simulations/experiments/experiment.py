@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from fl_lowrank.defaults import AUTO
+
 from ..command import check_overrides
 from ..config import Settings, default_run_config
 from ..results import folder_name, uplink_label
@@ -116,7 +118,8 @@ class Experiment:
 def _label_option(key: str, value: object, preset: str) -> str:
     if key != "uplink":
         return f"{key}={value}"
-    return uplink_label(str(value), preset)
+    # Unlike in `uplink_label`, the default's spec string stays, as it names a folder.
+    return preset if value == AUTO else str(value)
 
 
 def _new_folder(setting: str, others: Collection[str]) -> str:

@@ -108,6 +108,13 @@ def test_gpu_share_fits_the_requested_number_of_clients(
     assert num_clients * round(stored * 10_000) <= 10_000
 
 
+def test_the_spec_string_of_the_default_keeps_its_own_label() -> None:
+    """Earlier releases named its folder so, and a resume must find that folder."""
+    options = {"uplink": ["auto", DEFAULT_UPLINK]}
+    experiment = EXPERIMENTS["digits"].comparing(options)
+    assert list(experiment.settings) == ["default", DEFAULT_UPLINK]
+
+
 def write(folder: Path, num_rounds: int, accuracy: float = 0.5, **config: Any) -> None:
     found = RunFolder.named(str(folder))
     run_config = {"num-rounds": 4, "dataset": "digits", "uplink": "f16()", **config}

@@ -147,6 +147,7 @@ def test_the_mods_call_of_get_parameters_shifts_no_seed(has_mod, seeds_calls):
         draws.append(pairing.record.curves["train draw"])
     # Flower asks one client in each run, and only a mod that opts in asks again.
     assert (len(asked) > 2) == has_mod
+    assert (1 in asked) == has_mod  # within a training request
     assert draws[0] == draws[1]
 
 

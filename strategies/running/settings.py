@@ -12,7 +12,6 @@ from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.defaults import is_auto
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.feedback_state.create import (
@@ -146,7 +145,7 @@ class Settings:
         # The strategy decides what the defaults stand for.
         has_clipping_defaults = False
         if traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS):
-            if is_auto(uplink):
+            if defaults.is_auto(uplink):
                 uplink = _CLIPPED_UPLINK
                 has_clipping_defaults = True
             if isinstance(feedback, _Default) and uplink is not None:
@@ -179,8 +178,8 @@ class Settings:
             uplink=uplink,
             feedback=feedback,
             downlink=parse_downlink(downlink, uplink, default_downlink),
-            auto_downlink=is_auto(downlink),
-            has_default_downlink=is_auto(downlink)
+            auto_downlink=defaults.is_auto(downlink),
+            has_default_downlink=defaults.is_auto(downlink)
             or defaults.selects_default_downlink(downlink),
             scale_key=scale_key,
             linear=linear,
@@ -260,11 +259,11 @@ def _parse_uplink(
     if given is None or values.is_none(given, empty=False):
         return None
     return Uplink(
-        parse_scheduled(default if is_auto(given) else given),
+        parse_scheduled(default if defaults.is_auto(given) else given),
         weight_key,
         exact=_parse_patterns(exact),
         personal=_parse_patterns(personal),
-        is_default=is_auto(given),
+        is_default=defaults.is_auto(given),
     )
 
 
@@ -293,7 +292,7 @@ def _select_defaults(
 
 def _parse_replays(who: str, given: bool | str | None) -> bool | None:
     """Parse the setting ``replays``; return None for ``"auto"``."""
-    if given is None or is_auto(given):
+    if given is None or defaults.is_auto(given):
         return None
     return values.parse_bool(who, "replays", given)
 

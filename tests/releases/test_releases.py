@@ -39,6 +39,7 @@ RELEASES = {
     "7f7c0e3": ["message", "legacy"],
     "fdc20b1": ["message", "legacy"],
     "4c0c2ec": ["message", "legacy"],
+    "7caf1d5": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -169,6 +170,8 @@ def test_old_and_new_releases_train_together(
         mark_case("fdc20b1", "message", 50_000),
         mark_case("4c0c2ec", "legacy", None),
         mark_case("4c0c2ec", "message", 50_000),
+        mark_case("7caf1d5", "legacy", None),
+        mark_case("7caf1d5", "message", 50_000),
     ],
     indirect=["old"],
 )

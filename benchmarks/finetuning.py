@@ -64,7 +64,7 @@ def train(config: dict[str, Any], settings: dict[str, Any]) -> list[float]:
         losses.append(math.log(task.perplexity(model, samples)))
 
     with quiet(ERROR):
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0), **settings)
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
         strategy.start(
             LoopbackGrid(app, NUM_CLIENTS, run_config=config),
             ArrayRecord(get_peft_model_state_dict(model)),

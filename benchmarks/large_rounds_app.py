@@ -82,7 +82,7 @@ def main(grid: Grid, context: Context) -> None:
     if config["compressed"]:
         from fl_lowrank.strategies import Compressed
 
-        strategy = Compressed(strategy)
+        strategy = Compressed(strategy, seed=0)
     initial = _collect_weights(_load_model(context))
     times = [time.monotonic()]
 

@@ -176,7 +176,7 @@ def train_messages(seed: int, num_rounds: int) -> list[float]:
         )
 
     grid.on_request, grid.on_reply = counter("down"), counter("up")
-    result = Compressed(FedAvg(fraction_evaluate=0.0)).start(
+    result = Compressed(FedAvg(fraction_evaluate=0.0), seed=0).start(
         grid,
         to_record(clients[0].get_parameters({})),
         num_rounds,

@@ -68,7 +68,7 @@ def _federate(
 
     grid = LoopbackGrid(app, num_clients)
     inner = FedAvg(fraction_train=_NUM_SAMPLED / num_clients, fraction_evaluate=0.0)
-    strategy = inner if settings is None else Compressed(inner, **settings)
+    strategy = inner if settings is None else Compressed(inner, seed=0, **settings)
     result = strategy.start(grid, ArrayRecord(initial), _NUM_ROUNDS)
     return result.arrays.to_torch_state_dict(), grid
 

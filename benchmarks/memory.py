@@ -109,7 +109,7 @@ def measure(folder: Path, num_images: int, turns: int) -> dict[str, Seconds]:
 
 def compressed() -> Compressed:
     """Create the compressing strategy."""
-    return Compressed(fed_avg(), UPLINK, FEEDBACK, downlink=None)
+    return Compressed(fed_avg(), UPLINK, FEEDBACK, downlink=None, seed=0)
 
 
 def compare(found: dict[str, Seconds], console: Console) -> list[str]:

@@ -113,6 +113,7 @@ def train(
         uplink,
         feedback,
         downlink=downlink,
+        seed=0,
     )
     initial = ArrayRecord(MODELS[model]().state_dict())
     grid = LoopbackGrid(app, NUM_CLIENTS)

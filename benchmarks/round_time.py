@@ -121,7 +121,7 @@ def measure_run(name: str, num_rounds: int, *, compresses: bool) -> list[list[fl
 
     logging.getLogger("flwr").setLevel(logging.ERROR)
     plain = FedAvg(fraction_evaluate=0.0)
-    strategy: Any = Compressed(plain) if compresses else plain
+    strategy: Any = Compressed(plain, seed=0) if compresses else plain
     strategy.start(
         LoopbackGrid(call_client, _NUM_CLIENTS),
         ArrayRecord(weights),

@@ -142,7 +142,7 @@ def measure_on_loopback(
     app.train()(add_noise)
     grid = LoopbackGrid(app, num_clients, raise_errors=True)
     inner = FedAvg(cohort / num_clients, fraction_evaluate=0.0)
-    compressed = None if variant == "plain" else Compressed(inner)
+    compressed = None if variant == "plain" else Compressed(inner, seed=0)
     rng = np.random.default_rng(0)
     initial = ArrayRecord([0.03 * rng.standard_normal(s, np.float32) for s in _SHAPES])
     times, sizes = list[float](), list[int]()

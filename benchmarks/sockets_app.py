@@ -90,7 +90,7 @@ def _strategy(num_nodes: int, settings: Mapping[str, Any]) -> _Compressed | _Con
     least = dict.fromkeys(
         ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"), 1
     )
-    return _Compressed(FedAvg(fraction_evaluate=0.0, **least), **settings)
+    return _Compressed(FedAvg(fraction_evaluate=0.0, **least), seed=0, **settings)
 
 
 def model_of(num_arrays: int, num_entries: int) -> ArrayRecord:

@@ -207,7 +207,7 @@ def _run_server(setup: Setup, folder: Path) -> tuple[int, list[Round]]:
             min_available_nodes=setup.clients,
         )
         if setup.mode == "compressed":
-            strategy = Compressed(strategy, setup.uplink)
+            strategy = Compressed(strategy, setup.uplink, seed=0)
         strategy.start(grid, initial, num_rounds=setup.rounds, evaluate_fn=observe)
     if isinstance(strategy, Compressed):
         for found, row in zip(rounds, strategy.ledger.rounds(), strict=True):

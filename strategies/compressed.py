@@ -21,7 +21,6 @@ from fl_lowrank.flower.arrays import Model, check_initial, is_same
 from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.parsing import values
-from fl_lowrank.rng import stream
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.types import Compressor
 
@@ -68,7 +67,7 @@ _CLASH = (
 _SET_DURING_RUN = (
     "Compressed: %s was set after the run had started, so it applies from the next run"
 )
-_SAMPLING = "clients are sampled with seed=%s, which random.seed() does not change"
+_SAMPLING = "Compressed: clients are sampled with seed=%s, %s"
 _START_IN_LOOP = (
     "Compressed: start() was called with the result of the previous start(), but each "
     "call begins a new run, and the first rounds of a run send the most bytes. To call "
@@ -175,9 +174,12 @@ class Compressed(Strategy):
         and false for custom aggregations. In the legacy API the strategy always
         receives individual results, and this setting only decides whether a result is
         rejected if its shapes differ from those of most results.
-    seed : int
+    seed : int, optional
         The seed of the compressors' random numbers, and of client sampling in the
-        Message API.
+        Message API. By default the compressors use 0, and each run draws its sampling
+        seed from Python's ``random``, so ``random.seed()`` decides, as with plain
+        Flower. Ray draws from that generator too, so only an explicit seed repeats a
+        simulation on Ray. A resumed run keeps the seed that it has drawn.
     node_timeout : float
         Seconds to wait for enough nodes before the run ends with an error. In the
         legacy API, seconds to wait for a client's registration, unless the app's
@@ -278,7 +280,7 @@ class Compressed(Strategy):
         personal: ArraySelection = (),
         scale_key: str = DEFAULT_SCALE_KEY,
         linear: bool | None = None,
-        seed: int = 0,
+        seed: int | None = None,
         node_timeout: float = DEFAULT_NODE_TIMEOUT,
         checkpoint: str | Path | None = None,
         resume: str | Path | None = None,
@@ -466,6 +468,7 @@ class Compressed(Strategy):
             run.set_timeout(2 * timeout)  # a client may have to evaluate first
         else:
             run.set_timeout(timeout)
+        run.choose_sampling_seed()  # before the app's callbacks can draw or seed
         run.progress = run.begin(initial_arrays, grid)
         self._current_run = run
         self._patience = Patience()
@@ -521,9 +524,8 @@ class Compressed(Strategy):
 
     def _log_start(self, run: Run, num_rounds: int) -> None:
         if run.progress.round < num_rounds:  # a resumed run may be complete
-            note = "; " + _SAMPLING % run.settings.seed if run.compresses else ""
-            text = "Compressed: starting with round %s%s"
-            log(INFO, text, run.progress.round + 1, note)
+            log(INFO, "Compressed: starting with round %s", run.progress.round + 1)
+            _log_sampling_seed(run)
         self.summary()
 
     def _samples_freely(self, *grids: object) -> bool:
@@ -581,8 +583,7 @@ class Compressed(Strategy):
             grid._run.evict(evict)
         if isinstance(self.inner, FedBuff):
             given["progress"] = grid.lead()  # checkpoints need its versions
-            if grid._run.compresses:
-                log(INFO, "Compressed: " + _SAMPLING, settings.seed)
+            _log_sampling_seed(grid._run)
 
         with self._running():
             result = self.inner.start(*args, **given)
@@ -761,7 +762,7 @@ class Compressed(Strategy):
             settings.node_timeout,
             run.outbox.requests.timeout,
         )
-        rng = stream(settings.seed, purpose, round_)
+        rng = run.derive_sampling_stream(purpose, round_)
         messages = ordered.configure_messages(configure, rng)
         if messages:  # a strategy may know its nodes without listing them
             run.outbox.record_connected(ordered.nodes or list(grid.get_node_ids()))
@@ -771,6 +772,17 @@ class Compressed(Strategy):
             feedback = run.state.feedback_state.feedback
             traits.check_individual_updates(type(inner).__name__, feedback)
         return messages
+
+
+def _log_sampling_seed(run: Run) -> None:
+    """Log the seed of client sampling and its source, if the run has one."""
+    seed = run.choose_sampling_seed()
+    if seed is None:
+        return
+    if run.settings.seed is None:
+        log(INFO, _SAMPLING, seed, "drawn from Python's random when the run began")
+    else:
+        log(INFO, _SAMPLING, seed, "which random.seed() does not change")
 
 
 def _replace_arguments(

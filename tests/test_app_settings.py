@@ -146,7 +146,7 @@ def test_code_of_the_app_sees_its_own_settings() -> None:
     with use_unusual_settings():
         expected = read_settings()
         train(
-            Compressed(Observing()),
+            Compressed(Observing(), seed=0),
             app,
             evaluate_fn=lambda *_: seen.update(evaluate=read_settings()),
         )

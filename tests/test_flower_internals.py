@@ -200,8 +200,8 @@ def test_without_the_list_of_mods() -> None:
     app = quadratic_app()
     del app._mods  # the registered functions are already wrapped
     with expect_one_warning("_mods"):
-        found = train(Compressed(FedAvg()), app)
-    assert found.arrays == train(Compressed(FedAvg())).arrays
+        found = train(Compressed(FedAvg(), seed=0), app)
+    assert found.arrays == train(Compressed(FedAvg(), seed=0)).arrays
 
 
 def test_without_the_app_programs(monkeypatch: pytest.MonkeyPatch) -> None:

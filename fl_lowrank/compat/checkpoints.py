@@ -23,6 +23,7 @@ _RUN: dict[str, Any] = {
     "narrow": (),
     "variates": False,
     "absences": (),
+    "sampling_seed": 0,
     "refactoring": {"is_found": False, "last": {}},
 }
 _FEEDBACK_STATE = {

@@ -124,7 +124,9 @@ class RequestBuilder:
         _, serial = request.request_id
         return replace(
             request,
-            seed=stream(state.settings.seed, pending.client, pending.round, serial).key,
+            seed=stream(
+                state.settings.compressor_seed, pending.client, pending.round, serial
+            ).key,
             deadline=time.time() + self.timeout,
         )
 
@@ -140,7 +142,7 @@ class RequestBuilder:
         request = replace(request, weight=weight, known_masks=masks)
         if client.startswith("node-"):
             # Node IDs are random, so a seed from this key would differ between runs.
-            key = stream(state.settings.seed, "", pending.round, 0).key
+            key = stream(state.settings.compressor_seed, "", pending.round, 0).key
             request = replace(request, round_seed=1 + key % _NUM_ROUND_SEEDS)
         if state.feedback_state.feedback.has_share:
             return request  # an aggregated state needs one rate, and has no bit limit

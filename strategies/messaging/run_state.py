@@ -124,7 +124,7 @@ class RunState:
                 self.advice,
                 settings.moments,
                 self.limit.factor,
-                settings.seed,
+                settings.compressor_seed,
                 self.clients,
             )
             # One run ID for both, because clients store their state by run.

@@ -19,9 +19,9 @@ from .waiting import ForwardingGrid
 
 
 @contextmanager
-def seed_global_random(draws: Rng) -> Iterator[None]:
+def seed_global_random(draws: Rng | None) -> Iterator[None]:
     """Temporarily seed the global ``random``, which strategies use for sampling."""
-    if not overrides.active.seeds_sampling:
+    if draws is None:
         yield
         return
     before = random.getstate()
@@ -116,7 +116,7 @@ class OrderedGrid(ForwardingGrid):
         return nodes
 
     def configure_messages(
-        self, configure: Callable[[Grid], Iterable[Message]], draws: Rng
+        self, configure: Callable[[Grid], Iterable[Message]], draws: Rng | None
     ) -> list[Message]:
         """Return the messages that a strategy configures for the registered clients.
 
@@ -128,7 +128,7 @@ class OrderedGrid(ForwardingGrid):
         ----------
         configure : callable
             Takes this grid and returns the messages.
-        draws : Rng
+        draws : Rng, optional
             Random stream of the round; seeds the global ``random`` during the call.
 
         Raises

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
@@ -27,6 +28,7 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
+from fl_lowrank.rng import Rng, stream
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
@@ -60,6 +62,8 @@ from .settings import DEFAULT_WEIGHT_KEY, Settings
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 #: Stands in for ``uplink=None`` in the state. No request ever carries it.
 _NO_UPLINK = Uplink(parse_scheduled(LOSSLESS), DEFAULT_WEIGHT_KEY, exact=())
+#: Too many to guess from a few samples, and few enough for a signed 64-bit integer.
+_SAMPLING_SEED_BITS = 63
 
 
 def _synchronized(method: _Method) -> _Method:
@@ -153,6 +157,9 @@ class Run:
             self.progress = TrainingProgress.from_state_dict(
                 self._checkpoint["progress"]
             )
+        self._sampling_seed = settings.seed
+        if settings.seed is None:
+            self._sampling_seed = self._checkpoint.get("sampling_seed")
         self._to_evict: tuple[str, ...] = ()
         path = settings.checkpoint
         self._references = None if path is None else ReferenceFolder(path, settings.who)
@@ -163,6 +170,7 @@ class Run:
         return vars(self) | {"lock": None, "registration_lock": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
+        self._sampling_seed = state["settings"].seed  # before release 0.13
         vars(self).update(state, lock=RLock(), registration_lock=Lock())
 
     @_synchronized
@@ -264,7 +272,11 @@ class Run:
         )
         references = ReferenceView(self.state.clients)
         server = Downlink(
-            requirements, exact, settings.seed, self.replays, clients=references
+            requirements,
+            exact,
+            settings.compressor_seed,
+            self.replays,
+            clients=references,
         )
         if settings.resume is not None and stored is not None:
             ReferenceFolder(settings.resume, settings.who).load(server, stored)
@@ -280,6 +292,23 @@ class Run:
         """Restore the strategy's state from the checkpoint, once."""
         if "inner" in self._checkpoint:
             self._inner_state.load_state_dict(self._checkpoint.pop("inner"))
+
+    def choose_sampling_seed(self) -> int | None:
+        """Return the seed of client sampling; None if the run samples as Flower does.
+
+        Without the setting, the first call draws the seed from the global ``random``,
+        so that ``random.seed()`` decides which clients train, as with plain Flower.
+        """
+        if not self.compresses or not overrides.active.seeds_sampling:
+            return None
+        if self._sampling_seed is None:
+            self._sampling_seed = random.getrandbits(_SAMPLING_SEED_BITS)
+        return self._sampling_seed
+
+    def derive_sampling_stream(self, purpose: Purpose, *keys: int) -> Rng | None:
+        """Return the random stream of one sample of clients, if sampling is seeded."""
+        seed = self.choose_sampling_seed()
+        return None if seed is None else stream(seed, purpose, *keys)
 
     @_synchronized
     def record_custom_sampling(self) -> None:
@@ -336,6 +365,7 @@ class Run:
             "downlink": run_state.downlink.save(self._references),
             "progress": self.progress.state_dict(),
             "inner": self._inner_state.state_dict(),
+            "sampling_seed": self._sampling_seed,
         }
         run_id = run_state.feedback_state.run_id
         write = partial(write_checkpoint, self.settings.who, path, run_id, state)

@@ -69,6 +69,8 @@ class Settings:
         Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
     has_default_downlink : bool
         Whether the library has chosen the downlink's compressor, and may change it.
+    seed : int, optional
+        None lets `Run` draw the seed of client sampling.
     replays : bool, optional
         None for ``"auto"``, which `Run` resolves.
     has_server_optimizer, is_private : bool
@@ -87,7 +89,7 @@ class Settings:
     has_default_downlink: bool
     scale_key: str
     linear: bool
-    seed: int
+    seed: int | None
     node_timeout: float
     checkpoint: Path | None
     resume: Path | None
@@ -116,7 +118,7 @@ class Settings:
         exact: ArraySelection,
         personal: ArraySelection,
         scale_key: str,
-        seed: int,
+        seed: int | None,
         node_timeout: float,
         checkpoint: str | Path | None,
         resume: str | Path | None,
@@ -183,7 +185,7 @@ class Settings:
             or defaults.selects_default_downlink(downlink),
             scale_key=scale_key,
             linear=linear,
-            seed=values.parse_int(who, "seed", seed),
+            seed=values.parse_optional(values.parse_int, who, "seed", seed),
             node_timeout=values.parse_float(who, "node_timeout", node_timeout, least=0),
             checkpoint=file,
             resume=values.parse_path(resume),
@@ -223,6 +225,11 @@ class Settings:
         if self.moments is not None:
             averages = traits.is_linear(strategy) if wraps_grid else self.linear
             traits.check_moments(strategy, linear=averages)
+
+    @property
+    def compressor_seed(self) -> int:
+        """The seed of the compressors' random numbers, from which clients get keys."""
+        return 0 if self.seed is None else self.seed
 
     def with_uplink(self, **changes: Any) -> Self:
         """Return a copy in which some fields of the `Uplink` are replaced."""

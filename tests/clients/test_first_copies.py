@@ -123,7 +123,7 @@ def run_message_api(clients, model):
         trained, *_ = clients[partition].fit(arrays.values(), {})
         return dict(zip(arrays, trained, strict=True))
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     grid = LoopbackGrid(app_of(step), len(clients), raise_errors=True)
     result = strategy.start(grid, ArrayRecord(model), num_rounds=4)
     return result.arrays.to_numpy_ndarrays(), strategy.ledger
@@ -135,7 +135,7 @@ def run_legacy_api(clients, model):
         initial_parameters=ndarrays_to_parameters(model),
         fraction_evaluate=0.0,
     )
-    strategy = Compressed(inner)
+    strategy = Compressed(inner, seed=0)
     wrapped = [CompressedClient(client, name=i) for i, client in enumerate(clients)]
     arrays, _ = legacy.train(strategy, legacy.proxies_of(wrapped))
     return arrays, strategy.ledger

@@ -326,7 +326,7 @@ def gradient_of_partition(
 
 def test_a_federation_learns_and_counts_its_gradients() -> None:
     strategy = Compressed(
-        FedAvg(), "*: md_weighted_greedy(fraction=0.3, refresh=2, steps=4)"
+        FedAvg(), "*: md_weighted_greedy(fraction=0.3, refresh=2, steps=4)", seed=0
     )
     app = quadratic_app([CompressionMod(gradient=gradient_of_partition)])
     with logged() as lines:
@@ -350,12 +350,16 @@ def test_run_fails_with_advice_only_if_no_client_has_a_gradient() -> None:
         return mod(message, context, call_next)
 
     uplink = "*: md_greedy(k=3) >> natural()"
-    strategy = Compressed(FedAvg(), uplink)
+    strategy = Compressed(FedAvg(), uplink, seed=0)
     train(strategy, quadratic_app([mod_with_some_gradients]), num_rounds=2)
     assert [row["num_replies"] for row in strategy.ledger.rounds()] == [3, 3]
 
     def run_app(app: ClientApp) -> None:
-        train(Compressed(FedAvg(), uplink), grid=LoopbackGrid(app, 2), num_rounds=4)
+        train(
+            Compressed(FedAvg(), uplink, seed=0),
+            grid=LoopbackGrid(app, 2),
+            num_rounds=4,
+        )
 
     with pytest.raises(ProtocolError, match=r"write CompressionMod\(gradient=fn\)"):
         run_app(quadratic_app())

@@ -62,7 +62,7 @@ def two_messages_per_node(grid: Grid) -> None:
 
 
 def compressed_strategy(grid: Grid) -> None:
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     strategy.start(grid, record_of(w=np.ones(9, np.float32)), num_rounds=1)
 
 

@@ -83,7 +83,7 @@ def test_an_app_that_compresses_keeps_its_settings_and_files(form, tmp_path):
 
 def test_a_wrapper_that_a_script_has_built_is_compared_too(tmp_path):
     path = tmp_path / "checkpoint"
-    strategy = Compressed(build_legacy_strategy(), checkpoint=path, resume=path)
+    strategy = Compressed(build_legacy_strategy(), checkpoint=path, resume=path, seed=0)
     comparison = compare_app(
         lambda: strategy,
         lambda context: Client(context).to_client(),

@@ -70,8 +70,8 @@ def test_apps(form, runs, tmp_path):
             False,
         ),
         (lambda wrap: {"server": app.OwnServer(wrap(FedAvg()))}, False),
-        (lambda _: {"strategy": Compressed(OwnSampling(), replays=True)}, True),
-        (lambda _: {"strategy": Compressed(FedAvg(), replays=False)}, False),
+        (lambda _: {"strategy": Compressed(OwnSampling(), replays=True, seed=0)}, True),
+        (lambda _: {"strategy": Compressed(FedAvg(), replays=False, seed=0)}, False),
     ],
 )
 def test_scripts(build, expected, runs):

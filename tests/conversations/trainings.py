@@ -282,7 +282,7 @@ def compressed(
 ) -> Training:
     """Describe a run with `Compressed`."""
     return Training(
-        lambda: Compressed(fedavg(inner), uplink, feedback, **settings),
+        lambda: Compressed(fedavg(inner), uplink, feedback, seed=0, **settings),
         num_rounds,
         faults=faults or Faults(),
         lr=lr,
@@ -304,14 +304,18 @@ def adamw(model: nn.Module) -> torch.optim.Optimizer:
 
 
 UNBIASED = "sparse_dithering_unbiased(omega=0.25)"
-DEFAULT = Training(lambda: Compressed(fedavg()), num_rounds=4, width=WIDE)
+DEFAULT = Training(lambda: Compressed(fedavg(), seed=0), num_rounds=4, width=WIDE)
 LEGACY = LegacyTraining(fedavg, num_rounds=4, width=WIDE)
 #: Runs with the default compressors on both links.
 DEFAULTS = {
     "default": DEFAULT,
     "default-faults": replace(DEFAULT, num_rounds=7, faults=FAULTS),
-    "default-fedadam": replace(DEFAULT, strategy=lambda: Compressed(fedavg(FedAdam))),
-    "default-median": replace(DEFAULT, strategy=lambda: Compressed(fedavg(FedMedian))),
+    "default-fedadam": replace(
+        DEFAULT, strategy=lambda: Compressed(fedavg(FedAdam), seed=0)
+    ),
+    "default-median": replace(
+        DEFAULT, strategy=lambda: Compressed(fedavg(FedMedian), seed=0)
+    ),
     "default-grid": replace(DEFAULT, strategy=fedavg, settings={}),
     "default-legacy": LEGACY,
 }

@@ -61,7 +61,9 @@ def _pause(folder: Path, round_: int) -> None:
 
 def _compress(strategy, folder: Path) -> Compressed:
     path = folder / "run.ckpt"
-    return Compressed(strategy, checkpoint=path, resume=path if path.exists() else None)
+    return Compressed(
+        strategy, checkpoint=path, resume=path if path.exists() else None, seed=0
+    )
 
 
 def _write_rounds(strategy: Compressed, losses: dict[int, float], folder: Path) -> None:

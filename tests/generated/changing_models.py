@@ -243,7 +243,7 @@ def _run_message_api(federation: _Federation, front_end: str) -> None:
     grid = LoopbackGrid(app, NUM_CLIENTS, faults=federation, raise_errors=True)
     strategy = _Strategy(federation, grid.node_ids)
     if front_end == "Compressed":
-        strategy = federation.wrapper = Compressed(strategy, **_SETTINGS)
+        strategy = federation.wrapper = Compressed(strategy, seed=0, **_SETTINGS)
     else:
         grid = federation.wrapper = CompressedGrid(grid, **_SETTINGS)
     strategy.start(grid, to_record(federation.schedule[0][0]), len(federation.rounds))
@@ -258,7 +258,9 @@ def check_federation(
     """Run and check a federation; `old_clients` replaces `answer` for some clients."""
     federation = _Federation(rounds, folder, old_clients or {})
     if front_end == "legacy":
-        federation.wrapper = Compressed(_LegacyStrategy(federation), **_SETTINGS)
+        federation.wrapper = Compressed(
+            _LegacyStrategy(federation), seed=0, **_SETTINGS
+        )
         proxies = [LegacyProxy(i, federation.deliver) for i in range(NUM_CLIENTS)]
         legacy.train(federation.wrapper, proxies, len(rounds))
     else:

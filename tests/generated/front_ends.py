@@ -121,7 +121,9 @@ def _run_strategy(
     if settings:
         # The subclass of an optimizer only watches the replies.
         linear = True if app.strategy in OPTIMIZERS else None
-        strategy = server.wrapper = Compressed(strategy, linear=linear, **settings)
+        strategy = server.wrapper = Compressed(
+            strategy, linear=linear, seed=0, **settings
+        )
     grid.fatal_round = fatal_round
     strategy.start(
         grid,

@@ -68,7 +68,7 @@ def add_moments(message, context, call_next):
 
 
 def run_strategy(nodes: Departures, **settings) -> list[int]:
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), **settings)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
     sizes = []
 
     def measure(round_, arrays):

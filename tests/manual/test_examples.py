@@ -86,7 +86,7 @@ def test_the_example_of_the_guarantees_holds(caplog):
 
 
 def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
-    strategy = federate(Compressed(create_fedavg()), num_rounds=4)
+    strategy = federate(Compressed(create_fedavg(), seed=0), num_rounds=4)
     assert_quoted("downlink.md", "the initial model makes up", caplog.text)
     run_block("downlink.md", "ledger.rounds()", strategy=strategy)
     assert_quoted("downlink.md", " bytes\n", capsys.readouterr().out)
@@ -96,7 +96,7 @@ def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
 
 def test_the_log_explains_an_array_that_clients_keep(caplog):
     own = torch.randn(128, 128)
-    federate(Compressed(create_fedavg()), lambda _: own)
+    federate(Compressed(create_fedavg(), seed=0), lambda _: own)
     assert_quoted("lossless-arrays.md", "cost most", caplog.text)
 
 
@@ -105,7 +105,7 @@ def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):
         shutil.rmtree(tmp_path / "partition-0.memory", ignore_errors=True)
 
     mods = [CompressionMod(memory=FileHome(tmp_path))]
-    federate(Compressed(create_fedavg()), mods=mods, evaluate_fn=delete_state)
+    federate(Compressed(create_fedavg(), seed=0), mods=mods, evaluate_fn=delete_state)
     assert_quoted("client-state.md", "its request again", caplog.text)
     assert_quoted("client-state.md", "keeps losing", caplog.text)
 
@@ -126,7 +126,7 @@ def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
         update = torch.randn_like(weight)
         return weight + update / update.norm()
 
-    federate(Compressed(create_fedavg()), take_clipped_step)
+    federate(Compressed(create_fedavg(), seed=0), take_clipped_step)
     assert_quoted("privacy.md", "the same norm", caplog.text)
 
 
@@ -174,7 +174,7 @@ def test_the_advice_for_lost_accuracy_is_more_precise_in_every_round():
     names = {"Compressed": Compressed, "FedAvg": create_fedavg}
     exec(advice, names)
     errors = []
-    for strategy in names["strategy"], Compressed(create_fedavg()):
+    for strategy in names["strategy"], Compressed(create_fedavg(), seed=0):
         federate(strategy, add_noise, num_rounds=5)
         errors.append([row["nmse"] for row in strategy.ledger.rounds()])
     assert all(advised < default for advised, default in zip(*errors, strict=True))

@@ -130,7 +130,7 @@ def run_server(deliver: Deliver, settings: Mapping[str, Any], num_rounds: int) -
     app = ClientApp(mods=[relay])
     for register in (app.train, app.evaluate):
         register()(lambda message, context: None)  # Flower calls mods only for these
-    result = Compressed(FedAvg(), **settings).start(
+    result = Compressed(FedAvg(), seed=0, **settings).start(
         LoopbackGrid(app, NUM_CLIENTS), to_record(initial_model()), num_rounds
     )
     assert len(result.evaluate_metrics_clientapp) == num_rounds
@@ -217,7 +217,9 @@ def run_legacy_server(
     manager = SimpleClientManager()
     for index in range(NUM_CLIENTS):
         manager.register(LegacyProxy(index, deliver))
-    server = Server(client_manager=manager, strategy=Compressed(inner, **settings))
+    server = Server(
+        client_manager=manager, strategy=Compressed(inner, seed=0, **settings)
+    )
     server.set_max_workers(1)
     history, _ = server.fit(num_rounds, timeout=None)
     assert history.losses_distributed[-1] == (num_rounds, 1.0)

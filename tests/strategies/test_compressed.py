@@ -46,7 +46,11 @@ def recorded(**options: object) -> tuple[list[Message], Compressed, ConfigRecord
 def test_every_message_has_a_separate_request() -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     seen = record_requests(grid)
-    train(Compressed(FedAvg(), "topk(fraction=0.5)"), grid=grid, num_rounds=NUM_ROUNDS)
+    train(
+        Compressed(FedAvg(), "topk(fraction=0.5)", seed=0),
+        grid=grid,
+        num_rounds=NUM_ROUNDS,
+    )
 
     assert len(seen) == 2 * NUM_ROUNDS * NUM_NODES
     assert len({r.request_id for r in seen}) == len(seen)
@@ -99,7 +103,11 @@ def test_user_mods_see_no_request_and_keep_their_state() -> None:
 
     app = quadratic_app([CompressionMod(), user_mod])
     grid = LoopbackGrid(app, NUM_NODES)
-    train(Compressed(FedAvg(), "topk(fraction=0.1)"), grid=grid, num_rounds=NUM_ROUNDS)
+    train(
+        Compressed(FedAvg(), "topk(fraction=0.1)", seed=0),
+        grid=grid,
+        num_rounds=NUM_ROUNDS,
+    )
     assert seen == ([{"lr", "server-round"}] * 4 + [{"server-round"}] * 4) * NUM_ROUNDS
     # The user's mod is not called for registrations.
     assert calls == [n for n in range(1, 2 * NUM_ROUNDS + 1) for _ in range(NUM_NODES)]
@@ -130,7 +138,7 @@ def test_a_config_added_for_the_request_is_removed_again() -> None:
         return Message(RecordDict(content), reply_to=message)
 
     train(
-        Compressed(WithoutConfig(fraction_evaluate=0.0), "identity()"),
+        Compressed(WithoutConfig(fraction_evaluate=0.0), "identity()", seed=0),
         app,
         num_rounds=1,
     )
@@ -161,7 +169,7 @@ def test_the_inner_strategy_gets_the_error_replies() -> None:
     app = quadratic_app([CompressionMod(), fail])
     grid = LoopbackGrid(app, NUM_NODES, faults=faults)
     inner = Recording()
-    strategy = Compressed(inner, "identity()", linear=True)
+    strategy = Compressed(inner, "identity()", linear=True, seed=0)
     train(strategy, grid=grid, num_rounds=3)
     assert [len(g) for g in received] == [2, 2, 1]
     assert [g[0] for g in received] == [None] * 3  # the mean of the others
@@ -183,7 +191,7 @@ def test_a_linear_strategy_gets_one_reply_with_all_examples() -> None:
 
     initial = initial_arrays(buffers=True)
     train(
-        Compressed(Recording(), "topk(fraction=0.1)", linear=True),
+        Compressed(Recording(), "topk(fraction=0.1)", linear=True, seed=0),
         arrays=initial,
         num_rounds=1,
     )
@@ -201,7 +209,7 @@ def test_a_custom_weighting_key_is_supported(key: str) -> None:
         return reply
 
     app = quadratic_app([CompressionMod(), rename])
-    strategy = Compressed(FedAvg(weighted_by_key=key), "identity()")
+    strategy = Compressed(FedAvg(weighted_by_key=key), "identity()", seed=0)
     result = train(strategy, app)
     assert [r["num_replies"] - r["dropped"] for r in strategy.ledger.rounds()] == [4, 4]
     assert result.train_metrics_clientapp[2]["loss"] == pytest.approx(3.0)
@@ -219,5 +227,5 @@ def test_a_custom_aggregation_receives_records_of_any_name() -> None:
     inner = FedAvg(fraction_evaluate=0.0)
     inner.aggregate_train = aggregate
     app = quadratic_app([CompressionMod(), changing(rename, 0)])
-    train(Compressed(inner), app, num_rounds=1)
+    train(Compressed(inner, seed=0), app, num_rounds=1)
     assert keys == ["head", "arrays", "arrays", "arrays"]

@@ -15,7 +15,7 @@ from tests.support.small_runs import (
 
 
 def test_the_outer_step_matches_nesterov_sgd() -> None:
-    strategy = Compressed(DiLoCo(fraction_evaluate=0.0), "*: identity()")
+    strategy = Compressed(DiLoCo(fraction_evaluate=0.0), "*: identity()", seed=0)
     assert strategy.linear
     found = train(strategy, num_rounds=4).arrays["w"].numpy()
     w = torch.zeros(DIM, dtype=torch.float64, requires_grad=True)

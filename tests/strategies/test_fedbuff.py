@@ -45,7 +45,7 @@ def make_strategies(*args: object, **options: object) -> list[Strategy]:
     """Return a plain FedBuff and one with a lossless uplink."""
     return [
         FedBuff(*args, **options),
-        Compressed(FedBuff(*args, **options), "identity()"),
+        Compressed(FedBuff(*args, **options), "identity()", seed=0),
     ]
 
 
@@ -184,7 +184,9 @@ def slow_and_fast(**options: object) -> TimedGrid:
 )
 def test_compressed_fedbuff_reaches_the_optimum(settings: dict[str, object]) -> None:
     inner = FedBuff(6, 3, fraction_evaluate=0.0)
-    strategy = Compressed(inner, **{"uplink": "*: topk(fraction=0.5)", **settings})
+    strategy = Compressed(
+        inner, seed=0, **{"uplink": "*: topk(fraction=0.5)", **settings}
+    )
     found = train(strategy, grid=slow_and_fast(), num_rounds=25)
     assert distance(record_of(w=TARGET), found.arrays) < 0.02
     rows = strategy.ledger.rounds()
@@ -196,7 +198,9 @@ def test_compressed_fedbuff_reaches_the_optimum(settings: dict[str, object]) -> 
 @pytest.mark.slow
 def test_moments_are_averaged_over_the_clients_of_a_version() -> None:
     def loss(inner: Strategy) -> float:
-        return loss_of(run(Compressed(inner, EXACT, moments=Moments(*[EXACT] * 4))))
+        return loss_of(
+            run(Compressed(inner, EXACT, moments=Moments(*[EXACT] * 4), seed=0))
+        )
 
     synchronous = loss(FedAvg(fraction_evaluate=0.0))
     assert loss(FedBuff(4, 4, fraction_evaluate=0.0)) == pytest.approx(
@@ -239,7 +243,7 @@ def test_a_restart_keeps_the_buffered_updates(at: int, tmp_path: Path) -> None:
 
     def start(**options: object) -> Result:
         inner = FedBuff(1, 3, min_available_nodes=1, fraction_evaluate=0.0)
-        strategy = Compressed(inner, "*: topk(fraction=0.2)", checkpoint=path)
+        strategy = Compressed(inner, "*: topk(fraction=0.2)", checkpoint=path, seed=0)
         return train(strategy, grid=grid, num_rounds=4, **options)
 
     path, uninterrupted = tmp_path / "whole", quadratic_app()

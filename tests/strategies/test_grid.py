@@ -61,7 +61,7 @@ def test_a_strategy_over_the_grid_matches_compressed(feedback: str) -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), UPLINK, feedback)
     over_grid = train(FedAvg(), grid=grid, num_rounds=6)
     memory = "per-node" if feedback == "ef21" else "sum"
-    strategy = Compressed(FedAvg(), UPLINK, feedback, memory=memory)
+    strategy = Compressed(FedAvg(), UPLINK, feedback, memory=memory, seed=0)
     wrapped = train(strategy, num_rounds=6)
     assert distance(wrapped.arrays, over_grid.arrays) < 1e-5
     assert grid.ledger.rounds()[-1]["bytes_up"] < 4 * 4 * DIM + 4 * 150
@@ -80,7 +80,7 @@ def start_each_round(strategy: Strategy, grid: Grid, num_rounds: int) -> ArrayRe
 def test_repeated_starts_over_the_grid_are_one_run() -> None:
     """The schedule continues; `Compressed` instead recommends `CompressedGrid`."""
     uplink = "*: topk(fraction=cosine(1.0, 0.1, rounds=6))"
-    single_run = Compressed(FedAvg(), uplink, memory="per-node")
+    single_run = Compressed(FedAvg(), uplink, memory="per-node", seed=0)
     expected = train(single_run, num_rounds=6).arrays
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), uplink)
     assert distance(start_each_round(FedAvg(), grid, 6), expected) < 1e-5
@@ -91,7 +91,7 @@ def test_repeated_starts_over_the_grid_are_one_run() -> None:
     assert found == pytest.approx(sizes, rel=0.05)
     with logged() as lines:
         grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-        start_each_round(Compressed(FedAvg(), uplink), grid, 3)
+        start_each_round(Compressed(FedAvg(), uplink, seed=0), grid, 3)
     assert sum("grid = CompressedGrid(grid)" in line for line in lines) == 1
 
 
@@ -177,7 +177,7 @@ def test_constants_do_not_hide_which_replies_were_used(
 
     app = quadratic_app([CompressionMod(), changing(add, *range(NUM_NODES))])
     grid: Grid = LoopbackGrid(app, NUM_NODES)
-    strategy: Strategy = Compressed(Overriding(), "identity()")
+    strategy: Strategy = Compressed(Overriding(), "identity()", seed=0)
     if is_custom_loop:
         grid, strategy = CompressedGrid(grid, "identity()"), FedAvg()
     arrays = ArrayRecord({**initial_arrays(), "mask": mask})
@@ -277,12 +277,13 @@ class Saving(FedAvg):
 
 
 def test_a_custom_start_method_is_run() -> None:
-    strategy = Compressed(Saving(), UPLINK)
+    strategy = Compressed(Saving(), UPLINK, seed=0)
     result = train(strategy, num_rounds=3)
     assert strategy.saved is result.arrays  # forwarded to the inner strategy
     assert (
         distance(
-            train(Compressed(FedAvg(), UPLINK), num_rounds=3).arrays, result.arrays
+            train(Compressed(FedAvg(), UPLINK, seed=0), num_rounds=3).arrays,
+            result.arrays,
         )
         < 1e-5
     )

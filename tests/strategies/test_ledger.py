@@ -83,7 +83,7 @@ def test_ledger_equals_the_bytes_in_the_messages(
     uplink: str | None, inner: type[FedAvg], fraction: float
 ) -> None:
     grid = CountingGrid(quadratic_app(), NUM_NODES)
-    strategy = Compressed(inner(fraction_train=fraction), uplink, "plain")
+    strategy = Compressed(inner(fraction_train=fraction), uplink, "plain", seed=0)
     arrays = initial_arrays(buffers=True)
     train(strategy, grid=grid, arrays=arrays, num_rounds=NUM_ROUNDS)
 
@@ -103,7 +103,10 @@ def test_ledger_equals_the_bytes_in_the_messages(
 
 
 def test_bytes_are_counted_by_reason_as_in_release_0_7() -> None:
-    grid, strategy = LoopbackGrid(quadratic_app(), NUM_NODES), Compressed(FedAvg())
+    grid, strategy = (
+        LoopbackGrid(quadratic_app(), NUM_NODES),
+        Compressed(FedAvg(), seed=0),
+    )
     train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
     ledger = strategy.ledger
     assert ledger.count_bytes() == grid.array_bytes_up + grid.array_bytes_down
@@ -117,14 +120,14 @@ def test_rejected_replies_are_counted() -> None:
 
     app = quadratic_app([changing(corrupt, 1), CompressionMod()])
     grid = LoopbackGrid(app, NUM_NODES)
-    strategy = Compressed(FedAvg(), "identity()")
+    strategy = Compressed(FedAvg(), "identity()", seed=0)
     train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
     assert strategy.ledger.bytes_of(direction="up") == grid.array_bytes_up
     assert [r["dropped"] for r in strategy.ledger.rounds()] == [1] * NUM_ROUNDS
 
 
 def test_the_result_holds_the_bytes_of_each_round() -> None:
-    strategy = Compressed(FedAvg(), "topk(fraction=0.1)")
+    strategy = Compressed(FedAvg(), "topk(fraction=0.1)", seed=0)
     result = train(strategy, num_rounds=NUM_ROUNDS)
     for row in strategy.ledger.rounds():
         metrics = result.train_metrics_clientapp[int(row["round"])]
@@ -135,7 +138,7 @@ def test_the_result_holds_the_bytes_of_each_round() -> None:
 
 
 def test_every_run_has_a_separate_ledger() -> None:
-    strategy = Compressed(FedAvg(), "identity()")
+    strategy = Compressed(FedAvg(), "identity()", seed=0)
     assert strategy.ledger.entries == []
     train(strategy, num_rounds=3)
     first = strategy.ledger
@@ -181,7 +184,7 @@ def test_arrays_that_a_client_adds_count_towards_the_uncompressed_size() -> None
         gradients = {"g": Array(np.ones(100, np.float32))}
         reply.content["gradients"] = ArrayRecord(gradients)
 
-    strategy = Compressed(Custom())
+    strategy = Compressed(Custom(), seed=0)
     train(
         strategy,
         quadratic_app([CompressionMod(), changing(add, *range(NUM_NODES))]),

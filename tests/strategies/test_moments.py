@@ -47,7 +47,7 @@ Received = dict[tuple[int, int], ArrayRecord | None]
 def make_strategy(fraction: float = 1.0, **options: object) -> Compressed:
     few = {"min_train_nodes": 1, "min_available_nodes": 1}
     inner = FedAvg(fraction_train=fraction, fraction_evaluate=0.0, **few)
-    return Compressed(inner, federation.EXACT, **options)
+    return Compressed(inner, federation.EXACT, seed=0, **options)
 
 
 def sgd(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -326,6 +326,7 @@ def test_moments_work_combined_with_other_features() -> None:
         downlink="ecsq(nmse=0.1)",
         personal=["2.bias"],
         moments=Moments(f"0.weight: sketch(fraction=0.3); *: {fewer} >> natural()"),
+        seed=0,
     )
     result = federation.run(strategy, app, num_rounds=4)
     assert federation.loss_of(result) < 3.0  # 3.8 at the beginning

@@ -106,7 +106,7 @@ def with_strategy(make: Callable[[], Strategy], **settings: object):
     def run(grid: Grid, arrays: ArrayRecord, compressed: bool) -> Result:
         strategy = make()
         if compressed:
-            strategy = Compressed(strategy, **settings)
+            strategy = Compressed(strategy, seed=0, **settings)
         if hasattr(strategy, "save_to"):
             strategy.save_to("runs")
         return strategy.start(grid, arrays, num_rounds=NUM_ROUNDS)

@@ -89,7 +89,8 @@ class RecordingGrid(LoopbackGrid):
 
 def compress(strategy: FedAvg, downlink: str = DOWNLINK, **settings) -> Compressed:
     """Omit the step-ahead, so that apps receive what their clients have decoded."""
-    return Compressed(strategy, UPLINK, "ef(ahead=0)", downlink=downlink, **settings)
+    settings = {"downlink": downlink, "seed": 0} | settings
+    return Compressed(strategy, UPLINK, "ef(ahead=0)", **settings)
 
 
 def run(

@@ -105,7 +105,9 @@ class ListApp:
 
         grid = LoopbackGrid(app, self.num_clients)
         strategy = Custom(fraction_evaluate=0.0)
-        strategy = strategy if settings is None else Compressed(strategy, **settings)
+        strategy = (
+            strategy if settings is None else Compressed(strategy, seed=0, **settings)
+        )
         strategy.start(grid, ArrayRecord(self.initial), self.num_rounds)
         return strategy, grid.array_bytes_up + grid.array_bytes_down
 
@@ -134,7 +136,7 @@ class ListApp:
         )
         clients = [Client(i) for i in range(self.num_clients)]
         if settings is not None:
-            strategy = Compressed(strategy, **settings)
+            strategy = Compressed(strategy, seed=0, **settings)
             clients = [CompressedClient(c, name=c.index) for c in clients]
         proxies = legacy.proxies_of(clients)
         legacy.train(strategy, proxies, self.num_rounds)

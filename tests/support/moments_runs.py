@@ -102,7 +102,9 @@ def run(
     **options: object,
 ) -> Result:
     if strategy is None:
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0), EXACT, moments=True)
+        strategy = Compressed(
+            FedAvg(fraction_evaluate=0.0), EXACT, moments=True, seed=0
+        )
     return strategy.start(
         grid or LoopbackGrid(client_app or app(), NUM_NODES),
         ArrayRecord((model or make_model()).state_dict()),

@@ -45,7 +45,12 @@ def main(folder: str) -> None:
     with patch.object(python_ans, "decode_words", wraps=python_ans.decode_words) as spy:
         for num_rounds, resume in ((2, None), (4, checkpoint)):
             strategy = Compressed(
-                FedAvg(), coder, downlink=coder, checkpoint=checkpoint, resume=resume
+                FedAvg(),
+                coder,
+                downlink=coder,
+                checkpoint=checkpoint,
+                resume=resume,
+                seed=0,
             )
             initial = ArrayRecord({"weight": torch.zeros(SHAPE)})
             result = strategy.start(grid, initial, num_rounds=num_rounds)

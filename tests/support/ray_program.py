@@ -49,7 +49,7 @@ def main(grid: Grid, context: Context) -> None:
     measured = {}
     for name, make in STRATEGIES.items():
         plain = run(make())
-        wrapped = Compressed(make(), uplink="identity()")
+        wrapped = Compressed(make(), uplink="identity()", seed=0)
         compressed = run(wrapped)
         measured[name] = {
             "deviation": distance(trained(plain), trained(compressed)),

@@ -248,7 +248,7 @@ def plain_and_compressed(
     """Return the final models without and with compression, lossless by default."""
     plain = train(make(), app([]), **options)
     compressed = train(
-        Compressed(make(), **settings), app([CompressionMod()]), **options
+        Compressed(make(), seed=0, **settings), app([CompressionMod()]), **options
     )
     return plain.arrays, compressed.arrays
 

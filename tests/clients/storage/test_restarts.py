@@ -40,7 +40,7 @@ def train(
             for path in home.folder.glob("*/*"):
                 path.unlink()
 
-    strategy = Compressed(FedAvg(), UPLINK, feedback)
+    strategy = Compressed(FedAvg(), UPLINK, feedback, seed=0)
     with logged() as lines:
         result = run(
             strategy,
@@ -94,8 +94,8 @@ def test_large_state_of_simulations_is_not_stored_in_contexts(
     grid = LoopbackGrid(app, NUM_NODES)
     sizes: list[int] = []
     grid.on_reply = lambda reply: sizes.append(len(list(tmp_path.glob("*/*/*.full"))))
-    result = run(Compressed(FedAvg(), UPLINK, "ef"), grid=grid, num_rounds=3)
-    baseline = run(Compressed(FedAvg(), UPLINK, "ef"), num_rounds=3)
+    result = run(Compressed(FedAvg(), UPLINK, "ef", seed=0), grid=grid, num_rounds=3)
+    baseline = run(Compressed(FedAvg(), UPLINK, "ef", seed=0), num_rounds=3)
     assert distance(baseline.arrays, result.arrays) == 0.0
     assert sizes[-1] == NUM_NODES
     assert not any(c.state for c in grid.contexts.values())
@@ -109,7 +109,7 @@ def test_low_precision_residuals_are_smaller_on_disk(tmp_path: Path) -> None:
         home = FileHome(tmp_path / feedback.replace("=", "-"))
         app = quadratic_app([CompressionMod(memory=home)])
         grid = LoopbackGrid(app, NUM_NODES)
-        run(Compressed(FedAvg(), UPLINK, feedback), grid=grid)
+        run(Compressed(FedAvg(), UPLINK, feedback, seed=0), grid=grid)
         context = grid.contexts[grid.node_ids[0]]
         (path,) = home.path(context, bytes(16)).parent.glob("*.full")
         with home.open(context, bytes.fromhex(path.stem)) as slot:

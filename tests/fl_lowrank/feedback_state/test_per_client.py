@@ -34,7 +34,13 @@ UPLINK = "*: topk(fraction=0.3)"
 def per_node(folder: Path, feedback: str = "ef21", **settings: object) -> Compressed:
     uplink = UPLINK if feedback != "diana" else "*: randk(fraction=0.3)"
     return Compressed(
-        FedAvg(), uplink, feedback, memory="per-node", memory_dir=folder, **settings
+        FedAvg(),
+        uplink,
+        feedback,
+        memory="per-node",
+        memory_dir=folder,
+        seed=0,
+        **settings,
     )
 
 
@@ -97,7 +103,7 @@ def test_evicting_subtracts_one_client_exactly(tmp_path: Path) -> None:
 
 
 def test_evicting_from_a_sum_resets_the_state() -> None:
-    strategy = Compressed(FedAvg(), UPLINK, "ef21")
+    strategy = Compressed(FedAvg(), UPLINK, "ef21", seed=0)
     generations = []
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
@@ -115,7 +121,7 @@ def test_evicting_from_a_sum_resets_the_state() -> None:
 @pytest.mark.parametrize("last", [1, 2])
 def test_evicted_ef_client_restarts_without_resending(last: int) -> None:
     """An applied update is not sent again, even if it was the client's first."""
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()")
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", seed=0)
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
         if server_round == last:
@@ -145,7 +151,9 @@ def failing_mod(*partitions: int, after: int) -> object:
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 def test_inactive_clients_are_evicted(memory: str) -> None:
     app = quadratic_app([CompressionMod(), failing_mod(3, after=2)])
-    strategy = Compressed(FedAvg(), UPLINK, "ef21", memory=memory, evict_after=2)
+    strategy = Compressed(
+        FedAvg(), UPLINK, "ef21", memory=memory, evict_after=2, seed=0
+    )
     members = []
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
@@ -207,7 +215,7 @@ def test_invalid_memory_settings_are_rejected(tmp_path: Path) -> None:
 
 def test_error_feedback_needs_no_files(tmp_path: Path) -> None:
     strategy = Compressed(
-        FedAvg(), UPLINK, "ef", memory="per-node", memory_dir=tmp_path
+        FedAvg(), UPLINK, "ef", memory="per-node", memory_dir=tmp_path, seed=0
     )
     train(strategy)
     assert not list(tmp_path.iterdir())

@@ -256,7 +256,9 @@ def test_the_app_reaches_its_optimum(name: str) -> None:
         grid = LoopbackGrid(app, NUM_CLIENTS)
         strategy = make(fraction_evaluate=0.0)
         if compressed:
-            strategy = Compressed(strategy, exact=["*"] if name == "prototypes" else ())
+            strategy = Compressed(
+                strategy, exact=["*"] if name == "prototypes" else (), seed=0
+            )
         result = strategy.start(grid, arrays, num_rounds=NUM_ROUNDS)
         states = [grid.contexts[node].state for node in grid.node_ids]
         errors.append(measure_error(result, states))
@@ -293,7 +295,7 @@ def test_ef21_supports_a_strategy_that_keeps_each_clients_last_model() -> None:
 
     inner = KeepsLastModels(fraction_evaluate=0.0)
     inner.last = {}
-    strategy = Compressed(inner, feedback="ef21", memory="per-node")
+    strategy = Compressed(inner, feedback="ef21", memory="per-node", seed=0)
     initial = record_of(w=np.zeros(4000, np.float32))
     result = strategy.start(LoopbackGrid(app_of(step), NUM_CLIENTS), initial, 23)
     pooled = optima.mean(axis=0)

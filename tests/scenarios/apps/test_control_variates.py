@@ -118,7 +118,9 @@ def measure_error(reply_format: str, strategy: Strategy) -> float:
 @pytest.mark.parametrize("reply_format", REPLY_FORMATS)
 def test_scaffold_finds_the_optimum(reply_format: str) -> None:
     assert measure_error(reply_format, scaffold(reply_format)) < 1e-3
-    assert measure_error(reply_format, Compressed(scaffold(reply_format))) < 1e-3
+    assert (
+        measure_error(reply_format, Compressed(scaffold(reply_format), seed=0)) < 1e-3
+    )
 
 
 def test_a_second_record_can_have_its_own_compressor() -> None:
@@ -147,7 +149,7 @@ def test_a_record_with_large_values_does_not_degrade_the_model() -> None:
     ) -> Arrays:
         return {"arrays": x + step, "control": c + 1000 * rng.normal(size=SHAPE)}
 
-    strategy = Compressed(scaffold("new values"))
+    strategy = Compressed(scaffold("new values"), seed=0)
     grid = LoopbackGrid(app_of(make_reply, compressed=True), NUM_CLIENTS)
     arrays = record_of(w=np.zeros(SHAPE, np.float32))
     found = strategy.start(grid, arrays, num_rounds=4).arrays["w"].numpy()

@@ -26,7 +26,7 @@ def list_reasons(last_improvement):
             best[site] = {"w": arrays["w"] + change}
         return best[site]
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     arrays = record_of(w=noise(0, SHAPE))
     train(strategy, app_of(step), num_nodes=3, arrays=arrays, num_rounds=8)
     return {row["reason"] for row in strategy.ledger.arrays()}, strategy.ledger.round(8)

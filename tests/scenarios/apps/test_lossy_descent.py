@@ -68,6 +68,7 @@ def test_ef21_converges_to_float32_precision_under_faults(tmp_path: Path) -> Non
         FedAvg(fraction_train=0.5, fraction_evaluate=0.0),
         "*: topk(fraction=0.25)",
         "ef21",
+        seed=0,
     )
     strategy.start(
         grid,

@@ -23,7 +23,7 @@ ZEROS = np.zeros(SIZE)
 
 
 def fit(app: ClientApp, num_rounds: int, **settings: object) -> np.ndarray:
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), **settings)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
     result = train(strategy, app, arrays=record_of(w=ZEROS), num_rounds=num_rounds)
     return result.arrays["w"].numpy()
 
@@ -77,7 +77,7 @@ def test_site_with_new_data_for_a_converged_model_is_not_rejected(
     if wraps_grid:
         grid = CompressedGrid(grid)
     else:
-        strategy = Compressed(strategy)
+        strategy = Compressed(strategy, seed=0)
     result = train(strategy, grid=grid, arrays=record_of(w=OPTIMA[0]), num_rounds=1)
     expected = 0.75 * OPTIMA[0] + 0.25 * OPTIMA[1]
     assert relative_error(result.arrays["w"].numpy(), expected) < 0.02

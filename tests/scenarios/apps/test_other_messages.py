@@ -51,6 +51,6 @@ def test_a_query_of_a_strategy_is_counted_once(settings):
             query(grid)
             return super().configure_train(server_round, arrays, config, grid)
 
-    strategy = Compressed(Querying(fraction_evaluate=0.0), **settings)
+    strategy = Compressed(Querying(fraction_evaluate=0.0), seed=0, **settings)
     train(strategy, grid=echoing_grid(), num_rounds=1)
     assert other_bytes(strategy.ledger) == [SIZE, SIZE]

@@ -114,7 +114,7 @@ def test_clients_may_report_differing_metrics(make, metrics_of) -> None:
 def test_mismatched_metric_keys_raise_as_in_plain_flower() -> None:
     for strategy, mods in (
         (make_counting(), []),
-        (Compressed(make_counting(), "identity()"), [CompressionMod()]),
+        (Compressed(make_counting(), "identity()", seed=0), [CompressionMod()]),
     ):
         with pytest.raises(Exception, match="the same keys"):
             train(strategy, reporting(f1_of_classes)(mods))
@@ -175,7 +175,7 @@ class Scaled(FedAvg):
 
 
 def test_an_attribute_that_an_app_sets_reaches_its_strategy() -> None:
-    strategy = Compressed(Scaled(), "identity()")
+    strategy = Compressed(Scaled(), "identity()", seed=0)
     strategy.step = 0.0
     assert not train(strategy).arrays["w"].numpy().any()
     assert strategy.step == 0.0
@@ -203,7 +203,7 @@ def test_user_callbacks_keep_the_apps_default_device() -> None:
     try:
         torch.set_default_device("meta")
         train(
-            Compressed(Recording()),
+            Compressed(Recording(), seed=0),
             app_of(step),
             evaluate_fn=lambda *_: record_device("evaluate"),
             should_stop=lambda *_: record_device("stop"),
@@ -219,7 +219,7 @@ def test_an_app_may_fill_its_config_between_rounds() -> None:
     models = []
     for strategy, mods in (
         (FedAvg(), []),
-        (Compressed(FedAvg(), "identity()"), [CompressionMod()]),
+        (Compressed(FedAvg(), "identity()", seed=0), [CompressionMod()]),
     ):
         config = ConfigRecord()
 
@@ -240,7 +240,7 @@ class Reporting(FedAvg):
 
 
 def test_a_custom_start_method_keeps_its_defaults() -> None:
-    strategy = Compressed(Reporting(), "identity()")
+    strategy = Compressed(Reporting(), "identity()", seed=0)
     found = strategy.start(LoopbackGrid(quadratic_app(), NUM_NODES), initial_arrays())
     assert strategy.total == 3
     expected = fedavg_by_hand(3, range(NUM_NODES))
@@ -335,7 +335,7 @@ def test_a_metrics_function_may_read_the_clients_models() -> None:
     for mods in ([], [CompressionMod()]):
         strategy: Strategy = FedAvg(train_metrics_aggr_fn=spread)
         if mods:
-            strategy = Compressed(strategy, "identity()")
+            strategy = Compressed(strategy, "identity()", seed=0)
         metrics = train(strategy, quadratic_app(mods)).train_metrics_clientapp
         found.append([metrics[number]["spread"] for number in (1, 2)])
     assert found[0][0] > 0.1
@@ -359,7 +359,12 @@ def test_a_strategy_can_pickle_replies_after_flower_has_sent_the_model(
 
     app = app_of(lambda arrays, _: arrays | {"w": arrays["w"] + 1})
     model = record_of(w=np.ones((50, 50), np.float32), same=np.arange(3))
-    train(Compressed(Keeping(), downlink=downlink), app, arrays=model, num_rounds=1)
+    train(
+        Compressed(Keeping(), downlink=downlink, seed=0),
+        app,
+        arrays=model,
+        num_rounds=1,
+    )
     found = [reply.content["arrays"]["same"].numpy().tolist() for reply in kept]
     assert found == [[0, 1, 2]] * NUM_NODES
 

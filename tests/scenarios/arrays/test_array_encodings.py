@@ -34,7 +34,7 @@ def make_strategy_runner(inner: type[FedAvg]) -> Runner:
     def run(
         grid: Grid, arrays: ArrayRecord, uplink: str, options: Any, **settings: Any
     ) -> tuple[Result, Ledger]:
-        strategy = Compressed(inner(fraction_evaluate=0.0), uplink, **settings)
+        strategy = Compressed(inner(fraction_evaluate=0.0), uplink, seed=0, **settings)
         return strategy.start(grid, arrays, **options), strategy.ledger
 
     return run

@@ -153,7 +153,7 @@ def test_the_mean_update_of_a_linear_strategy_respects_the_bound(tmp_path):
     grid, path = LoopbackGrid(federation.app_of(train), 3), tmp_path / "checkpoint"
     for num_rounds, resume in ((4, None), (10, path)):
         inner = FedAvg(fraction_evaluate=0.0)
-        strategy = Compressed(inner, "topk(fraction=0.2)", checkpoint=path)
+        strategy = Compressed(inner, "topk(fraction=0.2)", checkpoint=path, seed=0)
         arrays = federation.record_of(w=INITIAL[2])
         strategy.start(grid, arrays, num_rounds, evaluate_fn=observe, resume=resume)
     assert 0.19 < max(steps) < 0.2 * (1 + 1e-4)
@@ -168,7 +168,9 @@ def test_the_mean_is_right_if_one_client_sends_an_array_exactly(pruning_client):
         return {"w": trained}
 
     grid = LoopbackGrid(federation.app_of(train), NUM_CLIENTS)
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", downlink=None)
+    strategy = Compressed(
+        FedAvg(fraction_evaluate=0.0), "identity()", downlink=None, seed=0
+    )
     result = strategy.start(grid, federation.record_of(w=INITIAL[2]), 1)
     trained = [train({"w": INITIAL[2]}, client)["w"] for client in range(NUM_CLIENTS)]
     found = result.arrays["w"].numpy()
@@ -238,7 +240,7 @@ def test_a_subset_in_another_order_is_decoded_in_that_order(inner):
         return {"b": arrays["b"] + 0.01, "a": arrays["a"] - 0.02}
 
     initial = federation.record_of(a=INITIAL[2], b=INITIAL[4], private=INITIAL[0])
-    strategy = Compressed(inner(fraction_evaluate=0.0), "identity()")
+    strategy = Compressed(inner(fraction_evaluate=0.0), "identity()", seed=0)
     found = federation.train(
         strategy, federation.app_of(train), arrays=initial, num_rounds=1
     )
@@ -251,7 +253,7 @@ def test_clients_that_pick_different_sources_are_averaged_correctly():
         return {"w": arrays["ab"[client % 2]] + np.float32(0.01)}
 
     initial = federation.record_of(a=INITIAL[2], b=INITIAL[4])
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()")
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", seed=0)
     found = federation.train(
         strategy, federation.app_of(train), arrays=initial, num_rounds=1
     )
@@ -450,7 +452,7 @@ def test_per_array_ledger_rows_survive_a_restart(tmp_path):
         grid = LoopbackGrid(federation.quadratic_app(), 2)
         path = tmp_path / str(len(parts))
         for i, num_rounds in enumerate(parts):
-            strategy = Compressed(FedAvg(), "topk(k=3)", checkpoint=path)
+            strategy = Compressed(FedAvg(), "topk(k=3)", checkpoint=path, seed=0)
             arrays = federation.initial_arrays(buffers=True)
             strategy.start(grid, arrays, num_rounds, resume=path if i else None)
         ledgers.append(strategy.ledger.arrays())

@@ -71,7 +71,7 @@ def run(strategy: Compressed, num_rounds: int = 1) -> Result:
 def test_every_array_keeps_name_order_shape_and_dtype(
     uplink: str, feedback: str
 ) -> None:
-    result = run(Compressed(FedAvg(), uplink, feedback), num_rounds=3)
+    result = run(Compressed(FedAvg(), uplink, feedback, seed=0), num_rounds=3)
     assert list(result.arrays) == list(INITIAL)
     for name, array in result.arrays.items():
         value = array.numpy()
@@ -79,7 +79,7 @@ def test_every_array_keeps_name_order_shape_and_dtype(
 
 
 def test_identity_uplink_returns_the_mean_of_every_array() -> None:
-    result = run(Compressed(FedAvg(), "identity()"))
+    result = run(Compressed(FedAvg(), "identity()", seed=0))
     for name, before in INITIAL.items():
         value = result.arrays[name].numpy()
         # Allow for rounding to the array's dtype, and for updates being sent in
@@ -99,7 +99,7 @@ def test_identity_uplink_returns_the_mean_of_every_array() -> None:
 def test_statistics_and_integers_are_exact_whatever_the_compressor(
     feedback: str,
 ) -> None:
-    result = run(Compressed(FedAvg(), COARSE, feedback))
+    result = run(Compressed(FedAvg(), COARSE, feedback, seed=0))
     exact = {n for n in INITIAL if n.startswith("bn.") or n in ("counts", "flags")}
     for name in exact:
         expected = mean_of(name).astype(INITIAL[name].dtype)
@@ -121,7 +121,7 @@ def test_nonlinear_strategies_receive_complete_models() -> None:
                 seen.append(dtypes)
             return super().aggregate_train(server_round, replies)
 
-    result = run(Compressed(Recording(), "identity()", "plain"))
+    result = run(Compressed(Recording(), "identity()", "plain", seed=0))
     assert seen == [{k: v.dtype for k, v in INITIAL.items()}] * NUM_NODES
     for name in ("single", "double", "bn.running_var"):
         trained = [train_array(name, INITIAL[name], i) for i in range(NUM_NODES)]
@@ -132,6 +132,8 @@ def test_nonlinear_strategies_receive_complete_models() -> None:
 def test_a_model_of_only_exact_arrays_trains() -> None:
     names = ("bn.running_mean", "counts")
     arrays = ArrayRecord({name: MODEL[name] for name in names})
-    result = train(Compressed(FedAvg(), COARSE), app(), arrays=arrays, num_rounds=2)
+    result = train(
+        Compressed(FedAvg(), COARSE, seed=0), app(), arrays=arrays, num_rounds=2
+    )
     assert list(result.arrays) == list(names)
     assert result.arrays["counts"].numpy().max() > INITIAL["counts"].max()

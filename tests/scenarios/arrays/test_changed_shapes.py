@@ -31,7 +31,9 @@ class Shrinking(FedAvg):
 @pytest.mark.parametrize("feedback", ["ef21", "efdiana"])
 def test_a_model_that_changes_its_shape_loses_one_round(feedback, memory):
     inner = Shrinking(fraction_evaluate=0.0)
-    strategy = Compressed(inner, "identity()", feedback, memory=memory, linear=True)
+    strategy = Compressed(
+        inner, "identity()", feedback, memory=memory, linear=True, seed=0
+    )
     result = strategy.start(LoopbackGrid(APP, 2), record_of(w=WEIGHTS), num_rounds=4)
     expected = 0.9**3 * WEIGHTS[:1000]
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, atol=1e-5)

@@ -29,7 +29,7 @@ def run(
     inner: type[FedAvg] = FedAvg,
     **initial: np.ndarray,
 ) -> Arrays:
-    strategy = Compressed(inner(fraction_evaluate=0.0))
+    strategy = Compressed(inner(fraction_evaluate=0.0), seed=0)
     result = train(strategy, app_of(step), arrays=record_of(**initial), num_rounds=3)
     return {name: array.numpy() for name, array in result.arrays.items()}
 
@@ -95,7 +95,7 @@ def test_the_size_target_counts_only_the_quantized_tensors(other: str) -> None:
 
     def sizes(**initial: np.ndarray) -> list[int]:
         inner = FedAvg(fraction_evaluate=0.0)
-        strategy = Compressed(inner, "waterfill(ratio=0.05)", downlink=None)
+        strategy = Compressed(inner, "waterfill(ratio=0.05)", downlink=None, seed=0)
         train(strategy, app_of(step), arrays=record_of(**initial), num_rounds=4)
         return [int(row["bytes_up"]) for row in strategy.ledger.rounds()]
 

@@ -63,7 +63,7 @@ def test_a_zero_learning_rate_changes_neither_model_nor_residuals() -> None:
         ]
         residuals.append([m.tensors["w"].numpy() for m in found if m is not None])
 
-    strategy = Compressed(Annealed(), "*: topk(fraction=0.1)")
+    strategy = Compressed(Annealed(), "*: topk(fraction=0.1)", seed=0)
     train(strategy, grid=grid, num_rounds=5, evaluate_fn=record_residuals)
     assert models[4].tolist() == models[3].tolist() != models[2].tolist()
     np.testing.assert_array_equal(residuals[4], residuals[3])
@@ -77,7 +77,7 @@ def test_counters_never_exclude_a_client() -> None:
             "batches": arrays["batches"] + batches,
         }
 
-    strategy = Compressed(FedAvg(), "identity()")
+    strategy = Compressed(FedAvg(), "identity()", seed=0)
     arrays = record_of(w=np.zeros(9, np.float32), batches=np.array(0))
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=3)
     assert [row["dropped"] for row in strategy.ledger.rounds()] == [0, 0, 0]
@@ -93,7 +93,7 @@ def test_means_of_integer_arrays_keep_their_fraction(
         return {"w": arrays["w"] + 0.25, "counts": counts, "new": counts}
 
     arrays = record_of(w=np.array([0, 0, 0]), counts=np.zeros(2))
-    strategy = Compressed(inner(fraction_evaluate=0.0))
+    strategy = Compressed(inner(fraction_evaluate=0.0), seed=0)
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=3)
     found = {n: a.numpy().round(9).tolist() for n, a in result.arrays.items()}
     assert found == {"w": [0.75] * 3, "counts": [1.5, 7.0], "new": [1.5, 7.0]}
@@ -112,7 +112,9 @@ def test_constant_and_exact_arrays_may_hold_nan_and_infinity(
         return arrays | {"w": arrays["w"] + 1}
 
     arrays = record_of(w=np.zeros((40, 40), np.float32), mask=mask, limits=limits)
-    strategy = Compressed(FedAvg(), "identity()", exact=exact, downlink=downlink)
+    strategy = Compressed(
+        FedAvg(), "identity()", exact=exact, downlink=downlink, seed=0
+    )
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=3)
     np.testing.assert_array_equal(result.arrays["mask"].numpy(), mask)
     np.testing.assert_array_equal(result.arrays["limits"].numpy(), limits)
@@ -128,7 +130,7 @@ def test_complex_weights_are_trained(downlink: str | None) -> None:
         return {"w": arrays["w"] + np.float32(0.3) * (target - arrays["w"])}
 
     inner = FedAvg(fraction_evaluate=0.0)
-    strategy = Compressed(inner, "topk(fraction=0.5)", downlink=downlink)
+    strategy = Compressed(inner, "topk(fraction=0.5)", downlink=downlink, seed=0)
     arrays = record_of(w=np.zeros((20, 30), np.complex64))
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=20)
     assert result.arrays["w"].dtype == "complex64"
@@ -145,7 +147,7 @@ def test_frozen_integers_are_sent_once() -> None:
             "adapter": arrays["adapter"] + np.arange(-250, 250, dtype=np.float32)
         }
 
-    strategy = Compressed(FedAvg(), downlink="ecsq(nmse=0.2)")
+    strategy = Compressed(FedAvg(), downlink="ecsq(nmse=0.2)", seed=0)
     adapter = np.zeros(500, np.float32)
     arrays = record_of(base=base, adapter=adapter)
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=3)
@@ -155,7 +157,7 @@ def test_frozen_integers_are_sent_once() -> None:
 
 
 def test_evaluations_do_not_return_the_model() -> None:
-    strategy = Compressed(FedAvg())
+    strategy = Compressed(FedAvg(), seed=0)
     arrays = record_of(w=np.ones(10_000, np.float32))
     train(strategy, app_of(lambda arrays, partition: arrays), arrays=arrays)
     assert strategy.ledger.rounds()[-1]["bytes_up_evaluate"] == 0
@@ -170,7 +172,7 @@ def test_a_strategy_that_reads_evaluated_arrays_gets_them() -> None:
             seen.extend(r.content["arrays"]["w"].numpy() for r in replies)
             return super().aggregate_evaluate(server_round, replies)
 
-    strategy = Compressed(Reading(), "identity()")
+    strategy = Compressed(Reading(), "identity()", seed=0)
     arrays = record_of(w=np.ones(10_000, np.float32))
     train(strategy, app_of(lambda a, partition: a), arrays=arrays, num_rounds=1)
     assert [x.tolist() for x in seen] == [[1.0] * 10_000] * 4
@@ -188,7 +190,7 @@ def test_dp_noise_is_scaled_by_the_number_of_successful_replies(
 
     inner = FedAvg(fraction_evaluate=0.0, min_available_nodes=8)
     private = DifferentialPrivacyServerSideFixedClipping(inner, 1.0, 1.0, 8)
-    strategy = Compressed(private, "*: identity()", "plain")
+    strategy = Compressed(private, "*: identity()", "plain", seed=0)
     np.random.seed(0)  # noqa: NPY002  # Flower's DP noise uses this generator
     arrays = record_of(w=np.zeros(20_000, np.float32))
     grid = LoopbackGrid(app_of(step), 8)
@@ -207,14 +209,14 @@ def test_flowers_mods_may_wrap_compression_mod() -> None:
         if server_round == 2:
             grid.forget(grid.node_ids[1])
 
-    strategy = Compressed(FedAvg(), downlink="ecsq(nmse=0.1)")
+    strategy = Compressed(FedAvg(), downlink="ecsq(nmse=0.1)", seed=0)
     train(strategy, grid=grid, num_rounds=5, evaluate_fn=restart)
     answered = [e.round for e in strategy.ledger.entries if e.client == "partition-1"]
     assert {4, 5} <= set(answered)
 
 
 def test_a_trained_strategy_can_be_copied() -> None:
-    strategy = Compressed(FedAvg(), feedback="ef21")
+    strategy = Compressed(FedAvg(), feedback="ef21", seed=0)
     train(strategy, num_rounds=1)
     for other in (copy.deepcopy(strategy), pickle.loads(pickle.dumps(strategy))):
         assert other.ledger.rounds() == strategy.ledger.rounds()
@@ -223,7 +225,7 @@ def test_a_trained_strategy_can_be_copied() -> None:
 
 def test_the_log_counts_all_replies(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "flwr"):
-        train(Compressed(FedAvg()), num_rounds=1)
+        train(Compressed(FedAvg(), seed=0), num_rounds=1)
     assert "aggregate_train: Received 4 results and 0 failures" in caplog.text
     assert "Final results" in caplog.text
 
@@ -256,7 +258,7 @@ def test_a_positive_bias_keeps_its_residual_when_it_turns_lossless() -> None:
     arrays = record_of(bias=np.ones(4, np.float32))
     grid = LoopbackGrid(app_of(step), 1)
     inner = FedAvg(fraction_evaluate=0.0, min_available_nodes=1, min_train_nodes=1)
-    strategy = Compressed(inner, "*: topk(k=1)")
+    strategy = Compressed(inner, "*: topk(k=1)", seed=0)
     result = train(strategy, grid=grid, arrays=arrays, num_rounds=7)
     state = default.load_from_context(grid.contexts[grid.node_ids[0]])
     assert state is not None
@@ -290,7 +292,7 @@ def test_partly_zero_deltas_are_compressed(factor: float) -> None:
         return {"w": change, "b": arrays["b"] + 0.1}
 
     arrays = record_of(w=rng.normal(size=(80, 50)), b=np.ones(10))
-    strategy = Compressed(Adding(fraction_evaluate=0.0))
+    strategy = Compressed(Adding(fraction_evaluate=0.0), seed=0)
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=14)
     optimum = target + np.mean(
         [np.random.default_rng(i).normal(0, 0.3, target.shape) for i in range(4)], 0
@@ -305,12 +307,12 @@ def test_partly_zero_deltas_are_compressed(factor: float) -> None:
 @pytest.mark.parametrize(
     "make",
     [
-        lambda: Compressed(FedAvg(fraction_evaluate=0.0)),
+        lambda: Compressed(FedAvg(fraction_evaluate=0.0), seed=0),
         lambda: Compressed(
-            FedAvg(fraction_evaluate=0.0), "*: topk(fraction=0.1)", "ef21"
+            FedAvg(fraction_evaluate=0.0), "*: topk(fraction=0.1)", "ef21", seed=0
         ),
         lambda: Compressed(
-            FedMedian(fraction_evaluate=0.0), "*: topk(fraction=0.1)", "plain"
+            FedMedian(fraction_evaluate=0.0), "*: topk(fraction=0.1)", "plain", seed=0
         ),
     ],
 )

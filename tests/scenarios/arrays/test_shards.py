@@ -56,7 +56,7 @@ def make_grid(folder: Path, **settings: object) -> LoopbackGrid:
 
 def compress(inner: Callable[..., Strategy] = FedAvg, **settings: object) -> Compressed:
     strategy = inner(fraction_evaluate=0.0)
-    return Compressed(strategy, UPLINK, downlink=DOWNLINK, **settings)
+    return Compressed(strategy, UPLINK, downlink=DOWNLINK, seed=0, **settings)
 
 
 def remaining(arrays: ArrayRecord) -> float:

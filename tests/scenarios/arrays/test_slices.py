@@ -44,7 +44,7 @@ def run_messages(reply, merge, **settings):
             self.model = merge(self.model, arrays)
             return record_of(w=self.model), None
 
-    strategy = Compressed(Own(fraction_evaluate=0.0), **settings)
+    strategy = Compressed(Own(fraction_evaluate=0.0), seed=0, **settings)
     app = app_of(lambda arrays, i: {"w": reply(arrays["w"], WIDTHS[i])})
     train(strategy, app, num_rounds=NUM_ROUNDS, num_nodes=3, arrays=record_of(w=START))
     return strategy
@@ -67,7 +67,7 @@ def run_legacy(reply, merge, **settings):
 
     initial = legacy.ndarrays_to_parameters([START])
     inner = Own(fraction_evaluate=0.0, initial_parameters=initial)
-    strategy = Compressed(inner, **settings)
+    strategy = Compressed(inner, seed=0, **settings)
     legacy.train(strategy, legacy.wrapped(Client), NUM_ROUNDS)
     return strategy
 

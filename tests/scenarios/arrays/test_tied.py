@@ -98,7 +98,7 @@ def trained(
 )
 def test_a_tied_array_costs_almost_no_bytes(settings: dict[str, Any]) -> None:
     settings = {"inner": FedAvg(fraction_evaluate=0.0)} | settings
-    one, two = Compressed(**settings), Compressed(**settings)
+    one, two = Compressed(seed=0, **settings), Compressed(seed=0, **settings)
     expected, found = trained("embed", one), trained("embed head", two)
     for name in ("embed", "head"):
         np.testing.assert_allclose(found[name], expected["embed"], atol=1e-6)
@@ -117,7 +117,7 @@ def test_tied_arrays_train_as_if_both_were_sent(
 
     def found(*older: int) -> Arrays:
         inner = FedAvg(fraction_evaluate=0.0)
-        strategy = Compressed(inner, "*: topk(fraction=0.2)", feedback)
+        strategy = Compressed(inner, "*: topk(fraction=0.2)", feedback, seed=0)
         return trained("embed head", strategy, make(), older)
 
     expected = found(*range(NUM_NODES))

@@ -43,7 +43,7 @@ def compute_gradient(parameters, *_):
 
 def run(uplink, feedback="ef", start=START, num_rounds=2):
     strategy = Compressed(
-        FedAvg(fraction_evaluate=0.0), uplink, feedback, downlink=None
+        FedAvg(fraction_evaluate=0.0), uplink, feedback, downlink=None, seed=0
     )
     app = app_of(
         step, [CompressionMod(compute_gradient)], lambda client: 3 + 4 * client
@@ -77,7 +77,7 @@ def test_the_legacy_api_keeps_untouched_lines():
         def fit(self, parameters, config):
             return list(step(dict(enumerate(parameters)), self.index).values()), 1, {}
 
-    strategy = Compressed(legacy.FedAvg(**legacy.options(2)), "sign()")
+    strategy = Compressed(legacy.FedAvg(**legacy.options(2)), "sign()", seed=0)
     model, _ = legacy.train(strategy, legacy.wrapped(Client, 2), 2)
     assert_only_trained_entries_differ(
         dict(enumerate(model)), dict(enumerate(legacy.initial_model()))

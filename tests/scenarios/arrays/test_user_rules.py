@@ -57,7 +57,7 @@ def run(
     """Return the kB per reply in the last round, the warnings, and the model."""
     zeros = np.zeros((60, 50), np.float32)
     arrays = record_of(**dict.fromkeys(names, zeros))
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), **settings)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
     with logged() as lines:
         result = train(
             strategy,

@@ -67,7 +67,7 @@ class Federation:
             fraction_evaluate=float(evaluates), train_metrics_aggr_fn=self._record
         )
         uplink = "w: topk(k=6)" if feedback.startswith("ef") else "w: randk(k=15)"
-        self.strategy = Compressed(inner, uplink, feedback, **settings)
+        self.strategy = Compressed(inner, uplink, feedback, seed=0, **settings)
 
     def _record(self, contents, _):
         self.accepted[self.round] = {int(c["metrics"]["loss"]) - 1 for c in contents}

@@ -190,11 +190,11 @@ class Inspecting(FedAvg):
 
 SHAPES = [(name, x.shape) for name, x in MODEL.items()]
 SERVERS = {
-    "mean": lambda: Compressed(FedAvg()),
-    "median": lambda: Compressed(FedMedian(), feedback="plain"),
-    "custom": lambda: Compressed(Inspecting()),
-    "ef21": lambda: Compressed(FedAvg(), "topk(fraction=0.5)", "ef21"),
-    "no limit": lambda: Compressed(FedAvg(), max_norm=None),
+    "mean": lambda: Compressed(FedAvg(), seed=0),
+    "median": lambda: Compressed(FedMedian(), feedback="plain", seed=0),
+    "custom": lambda: Compressed(Inspecting(), seed=0),
+    "ef21": lambda: Compressed(FedAvg(), "topk(fraction=0.5)", "ef21", seed=0),
+    "no limit": lambda: Compressed(FedAvg(), max_norm=None, seed=0),
 }
 
 
@@ -350,7 +350,7 @@ def test_a_client_answers_a_forged_model_or_says_why_not(kind, changes, layouts)
         return Message(message.content, reply_to=message)
 
     large = np.random.default_rng(0).standard_normal(5000, np.float32)
-    strategy = Compressed(FedAvg(1.0, 0.0, 1, 0, 1), downlink=True)
+    strategy = Compressed(FedAvg(1.0, 0.0, 1, 0, 1), downlink=True, seed=0)
     app = app_of(step, [forge, CompressionMod(), answer])
     arrays = record_of(**MODEL, large=large)
     with suppress(CompressionError):  # a run without any usable reply
@@ -388,7 +388,7 @@ def test_nan_from_a_client_without_the_mod_is_rejected():
             serve(message, context, call_next) if serve else call_next(message, context)
         )
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()")
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", seed=0)
     arrays = record_of(w=MODEL["w"])
     result = train(strategy, app_of(diverge, [mod]), num_rounds=1, arrays=arrays)
     np.testing.assert_allclose(result.arrays["w"].numpy(), MODEL["w"] + 1, atol=1e-6)

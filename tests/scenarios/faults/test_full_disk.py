@@ -63,7 +63,9 @@ def train(
 
 
 def strategy(feedback: str = "ef", **settings: object) -> Compressed:
-    return Compressed(FedAvg(fraction_evaluate=0.0), "identity()", feedback, **settings)
+    return Compressed(
+        FedAvg(fraction_evaluate=0.0), "identity()", feedback, seed=0, **settings
+    )
 
 
 def assert_warned(warnings: list[str], folder: Path) -> None:

@@ -100,7 +100,7 @@ MISTAKES: dict[str, tuple[Callable[[Message], object], str]] = {
 def test_the_run_continues_without_a_faulty_client(name: str, feedback: str) -> None:
     change, reason = MISTAKES[name]
     app = quadratic_app([CompressionMod(), changing(change, BAD)])
-    strategy = Compressed(FedAvg(), uplink="identity()", feedback=feedback)
+    strategy = Compressed(FedAvg(), uplink="identity()", feedback=feedback, seed=0)
     with logged() as lines:
         result = train(strategy, app, num_rounds=NUM_ROUNDS)
 
@@ -128,7 +128,7 @@ def test_odd_metrics_do_not_discard_an_update(
     app = quadratic_app(
         [CompressionMod(), changing(lambda r: metrics_of(r).update(metric), BAD)]
     )
-    strategy = Compressed(FedAvg(), uplink="identity()", feedback=feedback)
+    strategy = Compressed(FedAvg(), uplink="identity()", feedback=feedback, seed=0)
     result = train(strategy, app, num_rounds=NUM_ROUNDS)
     expected = fedavg_by_hand(NUM_ROUNDS, range(NUM_NODES))
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-4)
@@ -150,7 +150,7 @@ def test_nan_arrays_from_all_clients_are_decoded_in_linear_time(
     )
     empty = set_arrays(w=W, running_mean=W * np.nan)
     app = quadratic_app([CompressionMod(), changing(empty, *range(num_nodes))])
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), uplink="identity()")
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), uplink="identity()", seed=0)
     result = train(strategy, app, num_rounds=1, num_nodes=num_nodes)
     assert np.isnan(result.arrays["running_mean"].numpy()).all()
     assert len(read) == num_nodes
@@ -163,8 +163,10 @@ def test_arrays_in_another_order_are_accepted() -> None:
 
     initial = initial_arrays(buffers=True)
     app = quadratic_app([CompressionMod(), changing(swap, BAD)])
-    result = train(Compressed(FedAvg(), uplink="identity()"), app, arrays=initial)
-    same = train(Compressed(FedAvg(), uplink="identity()"), arrays=initial)
+    result = train(
+        Compressed(FedAvg(), uplink="identity()", seed=0), app, arrays=initial
+    )
+    same = train(Compressed(FedAvg(), uplink="identity()", seed=0), arrays=initial)
     assert {k: a.data for k, a in result.arrays.items()} == {
         k: a.data for k, a in same.arrays.items()
     }
@@ -185,7 +187,7 @@ def mod_for(*partitions: int) -> Mod:
 
 
 def test_a_client_without_the_mod_is_excluded() -> None:
-    strategy = Compressed(FedAvg(), uplink="identity()")
+    strategy = Compressed(FedAvg(), uplink="identity()", seed=0)
     with logged() as lines:
         result = train(
             strategy, quadratic_app([mod_for(0, 2, 3)]), num_rounds=NUM_ROUNDS
@@ -200,7 +202,7 @@ def test_the_run_ends_immediately_if_no_client_has_the_mod() -> None:
     grid = LoopbackGrid(quadratic_app([]), NUM_NODES)
     match = r"none of 4 nodes .*CompressionMod\(\)"
     with logged() as lines, pytest.raises(ProtocolError, match=match):
-        train(Compressed(FedAvg(), uplink="identity()"), grid=grid)
+        train(Compressed(FedAvg(), uplink="identity()", seed=0), grid=grid)
     assert grid.exchange == 1
     assert len([x for x in lines if " and 3 more: " in x]) == 1
 
@@ -217,7 +219,7 @@ def test_a_mod_that_is_not_outermost_is_reported() -> None:
     app = quadratic_app([clipping, CompressionMod()])
     what_to_do = r"put CompressionMod\(\) first in the ClientApp's mods"
     with pytest.raises(ProtocolError, match=what_to_do):
-        train(Compressed(FedAvg(), uplink="identity()"), app, num_rounds=9)
+        train(Compressed(FedAvg(), uplink="identity()", seed=0), app, num_rounds=9)
 
 
 def test_three_rounds_without_a_usable_reply_end_the_run() -> None:
@@ -226,7 +228,9 @@ def test_three_rounds_without_a_usable_reply_end_the_run() -> None:
         [CompressionMod(), changing(raise_error, *range(4))]
     )
     with pytest.raises(ProtocolError, match=r"3 rounds in a row .*out of memory"):
-        train(Compressed(FedAvg(), uplink="identity()"), grid=grid, num_rounds=9)
+        train(
+            Compressed(FedAvg(), uplink="identity()", seed=0), grid=grid, num_rounds=9
+        )
 
 
 def test_two_bad_rounds_do_not_end_the_run() -> None:
@@ -236,14 +240,14 @@ def test_two_bad_rounds_do_not_end_the_run() -> None:
 
     grid = LoopbackGrid(ClientApp(), NUM_NODES)
     grid.client_app = quadratic_app([CompressionMod(), changing(fail_early, *range(4))])
-    strategy = Compressed(FedAvg(), uplink="identity()")
+    strategy = Compressed(FedAvg(), uplink="identity()", seed=0)
     result = train(strategy, grid=grid, num_rounds=4)
     expected = fedavg_by_hand(2, range(NUM_NODES))
     np.testing.assert_allclose(result.arrays["w"].numpy(), expected, rtol=1e-4)
 
 
 def test_an_evaluation_only_run_completes() -> None:
-    strategy = Compressed(FedAvg(fraction_train=0.0), uplink="identity()")
+    strategy = Compressed(FedAvg(fraction_train=0.0), uplink="identity()", seed=0)
     result = train(strategy, num_rounds=5)
     assert len(result.evaluate_metrics_clientapp) == 5
 
@@ -279,7 +283,7 @@ def test_identity_downlink_is_off_in_a_custom_loop() -> None:
     ("given", "pattern"),
     [
         ("topk(fraction=0.1)", r"found a str; write .*Compressed\(FedAvg\(\), uplink="),
-        (Compressed(FedAvg()), "is compressed already"),
+        (Compressed(FedAvg(), seed=0), "is compressed already"),
     ],
 )
 def test_an_invalid_inner_strategy_is_rejected(given: Any, pattern: str) -> None:
@@ -289,7 +293,7 @@ def test_an_invalid_inner_strategy_is_rejected(given: Any, pattern: str) -> None
 
 @pytest.mark.parametrize(
     "strategy",
-    [Compressed(FedAvg()), Consensus(metropolis(topology.cycle(NUM_NODES)))],
+    [Compressed(FedAvg(), seed=0), Consensus(metropolis(topology.cycle(NUM_NODES)))],
     ids=["Compressed", "Consensus"],
 )
 @pytest.mark.parametrize("model", [{"w": torch.zeros(3)}, [np.zeros(3)]])
@@ -308,12 +312,15 @@ def test_a_model_that_is_not_an_array_record_is_rejected(
         (lambda grid: CompressedGrid(FedAvg()), r"FedAvg; for a strategy write Compr"),
         (lambda grid: CompressedGrid(CompressedGrid(grid)), "compressed already"),
         (
-            lambda grid: Compressed(FedAvg()).start(
+            lambda grid: Compressed(FedAvg(), seed=0).start(
                 CompressedGrid(grid), initial_arrays()
             ),
             "compressed already; pass start",
         ),
-        (lambda grid: Compressed(FedAvg(), moments="adamw"), "moments to be true or"),
+        (
+            lambda grid: Compressed(FedAvg(), moments="adamw", seed=0),
+            "moments to be true or",
+        ),
         (
             lambda grid: CompressionMod("topk(fraction=0.1)"),
             r"settings of the server: Compressed\(FedAvg\(\), uplink=",
@@ -332,7 +339,7 @@ def test_a_class_instead_of_an_instance_is_reported() -> None:
     with pytest.raises(SettingError, match=r"found its class; write FedAvg\(\)"):
         Compressed(FedAvg)
     with logged() as lines, pytest.raises(ProtocolError, match="registered"):
-        train(Compressed(FedAvg()), quadratic_app([CompressionMod]))
+        train(Compressed(FedAvg(), seed=0), quadratic_app([CompressionMod]))
     assert any("mods=[CompressionMod()]" in line for line in lines)
 
 
@@ -343,7 +350,7 @@ def test_large_personal_layers_get_a_hint() -> None:
 
     sizes = {"head": 1000, "temperatures": 20}
     zeros = {name: Array(np.zeros(n, np.float32)) for name, n in sizes.items()}
-    strategy = Compressed(FedAvg(fraction_train=0.5, fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_train=0.5, fraction_evaluate=0.0), seed=0)
     with logged() as lines:
         train(strategy, app_of(keep), arrays=ArrayRecord(zeros), num_rounds=8)
     (table,) = lines

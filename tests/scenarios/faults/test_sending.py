@@ -25,7 +25,7 @@ TIMEOUT = 600.0
 
 def compressed(grid: LoopbackGrid) -> None:
     grid.client_app = quadratic_app()
-    strategy = Compressed(inner(), UPLINK, downlink=DOWNLINK)
+    strategy = Compressed(inner(), UPLINK, downlink=DOWNLINK, seed=0)
     train(strategy, grid=grid, num_rounds=3, timeout=TIMEOUT)
 
 

@@ -57,7 +57,7 @@ def make_grid(mod: CompressionMod | None = None, num_nodes: int = 2) -> Loopback
 
 
 def compress(inner: Callable[..., FedAvg] = FedAvg, **settings: object) -> Compressed:
-    return Compressed(inner(fraction_evaluate=0.0), **HALF, **settings)
+    return Compressed(inner(fraction_evaluate=0.0), seed=0, **HALF, **settings)
 
 
 def count_steps(arrays: ArrayRecord) -> float:
@@ -105,7 +105,7 @@ def test_copies_of_a_running_strategy_can_train(
 
 def test_copies_of_a_trained_legacy_strategy_can_train() -> None:
     """With one client, the order in which Flower sums the results cannot vary."""
-    strategy = Compressed(legacy.fedavg(num_clients=1), feedback="ef21", **HALF)
+    strategy = Compressed(legacy.fedavg(num_clients=1), feedback="ef21", seed=0, **HALF)
     expected, _ = legacy.train(strategy, legacy.wrapped(count=1), 1)
     for other in copy.deepcopy(strategy), pickle_and_load(strategy):
         other.inner.initial_parameters = legacy.fedavg().initial_parameters
@@ -125,7 +125,7 @@ def test_open_files_do_not_grow_with_clients_or_kept_replies() -> None:
     gc.collect()
     before = len(os.listdir("/dev/fd"))
     inner = FedAvg(fraction_evaluate=0.0, train_metrics_aggr_fn=keep)
-    Compressed(inner, **HALF).start(make_grid(num_nodes=4), make_model(), 2)
+    Compressed(inner, seed=0, **HALF).start(make_grid(num_nodes=4), make_model(), 2)
     assert max(counts) <= before + 2  # the temporary file, and the clients' marker
     assert list(map(count_steps, kept)) == 4 * [1.0] + 4 * [2.0]
     kept.clear()
@@ -167,6 +167,6 @@ def test_next_run_removes_half_written_files(tmp_path: Path) -> None:
         if target == vectors:  # another server might be writing a recent one
             os.utime(leftover, (0, 0))
     settings = {"downlink": None, "memory": "per-node", "checkpoint": path}
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "f16()", "ef21", **settings)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "f16()", "ef21", seed=0, **settings)
     strategy.start(make_grid(CompressionMod(memory=FileHome(folder))), make_model(), 1)
     assert not list(tmp_path.rglob("*.tmp"))

@@ -63,7 +63,7 @@ def test_a_run_resumes_with_pending_updates_in_an_older_format(
 
     def make() -> Compressed:
         plain = FedAvg(fraction_evaluate=0.0)
-        return Compressed(plain, UPLINK, feedback, memory=memory, checkpoint=path)
+        return Compressed(plain, UPLINK, feedback, memory=memory, checkpoint=path, seed=0)
 
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     before = train(make(), grid=grid, num_rounds=3).arrays["w"].numpy()
@@ -112,7 +112,7 @@ def test_a_client_that_has_missed_models_gets_a_full_model(
     path = tmp_path / "c"
 
     def make() -> Compressed:
-        return Compressed(inner(0.5), UPLINK, downlink=DOWNLINK, checkpoint=path)
+        return Compressed(inner(0.5), UPLINK, downlink=DOWNLINK, checkpoint=path, seed=0)
 
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     train(make(), grid=grid, num_rounds=7)
@@ -141,7 +141,7 @@ def test_clients_of_the_first_release_train_with_a_new_server(
             return super().configure_train(server_round, arrays, config, grid)
 
     models = []
-    strategy = Compressed(Annealed(), "*: topk(fraction=0.5)", downlink=downlink)
+    strategy = Compressed(Annealed(), "*: topk(fraction=0.5)", downlink=downlink, seed=0)
     with logged() as lines:
         result = train(
             strategy,
@@ -164,7 +164,7 @@ def test_clients_of_the_first_release_train_with_a_new_server(
 def test_symbols_are_packed_only_if_all_clients_support_it(
     mod: type[CompressionMod],
 ) -> None:
-    strategy = Compressed(inner(0.5), "*: ecsq(nmse=0.1)", downlink="ecsq(nmse=0.1)")
+    strategy = Compressed(inner(0.5), "*: ecsq(nmse=0.1)", downlink="ecsq(nmse=0.1)", seed=0)
     write = mock.Mock(wraps=packed_symbols._write)
     with packing_all(), mock.patch.object(packed_symbols, "_write", write):
         train(strategy, quadratic_app([mod()]), num_rounds=3)
@@ -188,10 +188,10 @@ def test_classed_symbols_are_used_only_if_the_receiver_supports_them(
     monkeypatch.setattr(payloads, "encode_classed_symbols", encode)
     spec = "*: waterfill(overall=0.3)"
     if direction == "up":
-        strategy, mod = Compressed(inner(1.0), spec), VersionedMod()
+        strategy, mod = Compressed(inner(1.0), spec, seed=0), VersionedMod()
     else:
         strategy, mod = (
-            Compressed(inner(1.0), "identity()", downlink=spec),
+            Compressed(inner(1.0), "identity()", downlink=spec, seed=0),
             CompressionMod(),
         )
         monkeypatch.setattr(

@@ -81,7 +81,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     )
     rng = np.random.default_rng(0)
     model = {f"w{i}": Array(rng.standard_normal(SHAPE, "f")) for i in range(NUM_ARRAYS)}
-    Compressed(FedAvg()).start(
+    Compressed(FedAvg(), seed=0).start(
         LoopbackGrid(create_app(tmp_path), NUM_CLIENTS, raise_errors=True),
         ArrayRecord(model),
         num_rounds=9,
@@ -122,7 +122,7 @@ def test_a_new_reference_is_not_read_again_to_store_it(tmp_path, monkeypatch) ->
     rng = np.random.default_rng(0)
     model = {f"w{i}": Array(rng.standard_normal(SHAPE, "f")) for i in range(NUM_ARRAYS)}
     grid = LoopbackGrid(create_app(tmp_path), NUM_CLIENTS, raise_errors=True)
-    Compressed(FedAvg(fraction_evaluate=0.0)).start(grid, ArrayRecord(model), 3)
+    Compressed(FedAvg(fraction_evaluate=0.0), seed=0).start(grid, ArrayRecord(model), 3)
     assert reads
     assert reads_by_call == [0] * 3 * (1 + NUM_CLIENTS)
 
@@ -138,7 +138,7 @@ def test_no_array_waits_for_the_garbage_collector(
     rng = np.random.default_rng(0)
     model = {f"w{i}": Array(rng.standard_normal(SHAPE, "f")) for i in range(NUM_ARRAYS)}
     grid = LoopbackGrid(create_app(tmp_path), NUM_CLIENTS, raise_errors=True)
-    wrapper = Compressed(strategy())
+    wrapper = Compressed(strategy(), seed=0)
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:

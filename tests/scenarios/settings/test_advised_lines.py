@@ -68,7 +68,7 @@ def run_message_api(server, client):
         metrics = MetricRecord({"num-examples": 1})
         return Message(RecordDict({"arrays": arrays, "m": metrics}), reply_to=message)
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     execute(server, strategy=strategy, grid=LoopbackGrid(app, 2))
 
 
@@ -133,7 +133,7 @@ def test_initial_arrays_may_be_a_keras_model(form):
     model = build_initial_model(LikeKeras)
     setting = model if form == "model" else lambda: build_initial_model(LikeKeras)
     parameters = legacy.ndarrays_to_parameters(model.get_weights())
-    strategy = Compressed(legacy.FedAvg(initial_parameters=parameters))
+    strategy = Compressed(legacy.FedAvg(initial_parameters=parameters), seed=0)
     clients = [CompressedClient(Tuner(), initial_arrays=setting) for _ in range(2)]
     legacy.train(strategy, legacy.proxies_of(clients), 1)
     assert strategy.ledger.round(1)["bytes_down"] < 2000

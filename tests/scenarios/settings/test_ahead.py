@@ -49,7 +49,7 @@ def measure_error(uplink: str, decades: float, num_rounds: int) -> float:
         return {"w": ((w + 0.7 * (OPTIMA[partition] - w)) * scales).astype(np.float32)}
 
     found = train(
-        Compressed(FedAvg(fraction_evaluate=0.0), uplink),
+        Compressed(FedAvg(fraction_evaluate=0.0), uplink, seed=0),
         app_of(step),
         arrays=record_of(w=np.zeros(SIZE, np.float32)),
         num_rounds=num_rounds,
@@ -104,7 +104,7 @@ def test_runs_of_older_releases_resume_without_step_ahead(
     requests = record_requests(grid)
     monkeypatch.setattr(EF, "fitted", lambda feedback, guarantee: feedback)
     for resume in (None, path):
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0), checkpoint=path)
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), checkpoint=path, seed=0)
         train(strategy, grid=grid, num_rounds=2 if resume else 1, resume=resume)
         monkeypatch.undo()
     feedbacks = [request.feedback for request in requests if request.purpose == TRAIN]

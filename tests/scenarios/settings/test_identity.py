@@ -49,7 +49,7 @@ def run_plain(name: str) -> Result:
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_ten_rounds_deviate_by_at_most_a_millionth(name: str, feedback: str) -> None:
     plain = run_plain(name)
-    compressed = run(Compressed(STRATEGIES[name](), "identity()", feedback))
+    compressed = run(Compressed(STRATEGIES[name](), "identity()", feedback, seed=0))
 
     losses = [m["loss"] for m in plain.train_metrics_clientapp.values()]
     assert losses[-1] < 0.8 * losses[0]  # it has learnt something
@@ -64,7 +64,7 @@ def test_statistics_are_averaged_and_not_optimized() -> None:
     one_round = {"num_rounds": 1, "arrays": batchnorm_arrays()}
     plain = train(FedAvg(), batchnorm_app(), **one_round)
     compressed = train(
-        Compressed(FedAdam(), "identity()"), batchnorm_app(), **one_round
+        Compressed(FedAdam(), "identity()", seed=0), batchnorm_app(), **one_round
     )
     for name in ("1.running_mean", "1.running_var"):
         found, expected = (r.arrays[name].numpy() for r in (compressed, plain))
@@ -74,7 +74,7 @@ def test_statistics_are_averaged_and_not_optimized() -> None:
 def test_batch_counters_equal_those_that_plain_clients_load() -> None:
     plain, compressed = (
         train(strategy, batchnorm_app(), arrays=batchnorm_arrays())
-        for strategy in (FedAvg(), Compressed(FedAvg(), "identity()"))
+        for strategy in (FedAvg(), Compressed(FedAvg(), "identity()", seed=0))
     )
     name = "1.num_batches_tracked"
     assert plain.arrays[name].dtype == "float64"  # torch drops its fraction
@@ -116,7 +116,7 @@ class ExactFedAdam(FedAdam):
 @pytest.mark.slow
 def test_deviation_at_a_large_server_learning_rate_is_flowers_rounding() -> None:
     exact = run(ExactFedAdam())
-    compressed = run(Compressed(FedAdam(), uplink="identity()"))
+    compressed = run(Compressed(FedAdam(), uplink="identity()", seed=0))
     plain, other_order = run(FedAdam()), run(FedAdam(), seed=7)
 
     assert distance(trained(exact), trained(compressed)) <= 0.5 * TOLERANCE

@@ -34,8 +34,8 @@ def _unregister() -> Iterator[None]:
 
 
 def test_an_instance_is_sent_by_its_name() -> None:
-    custom = Compressed(FedAvg(), uplink=Largest(k=9), downlink=Largest(k=20))
-    built_in = Compressed(FedAvg(), uplink="topk(k=9)", downlink="topk(k=20)")
+    custom = Compressed(FedAvg(), uplink=Largest(k=9), downlink=Largest(k=20), seed=0)
+    built_in = Compressed(FedAvg(), uplink="topk(k=9)", downlink="topk(k=20)", seed=0)
     assert str(custom.uplink.codec) == "largest(k=9)"
     assert distance(train(custom).arrays, train(built_in).arrays) == 0.0
     assert plugins.needs("largest(k=9)")[0].startswith("largest=")

@@ -43,7 +43,7 @@ def test_large_updates_do_not_make_the_compact_preset_costlier(size: float) -> N
         def step(arrays, partition):
             return {"w": arrays["w"] + size * rng.standard_normal(20_000, "f")}
 
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0), preset=preset)
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), preset=preset, seed=0)
         model = record_of(w=rng.standard_normal(20_000, "f"))
         train(strategy, app_of(step), arrays=model, num_rounds=2)
         return sum(row["bytes_up"] for row in strategy.ledger.rounds())
@@ -57,7 +57,7 @@ def test_simulations_take_a_preset() -> None:
 
 
 def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:
-    strategy = Compressed(FedAvg())
+    strategy = Compressed(FedAvg(), seed=0)
     strategy.preset = "compact"
     with pytest.raises(SettingError, match="or preset=\"compact\", found 'small'"):
         strategy.preset = "small"
@@ -76,7 +76,7 @@ def test_the_error_target_holds_while_all_clients_refine_the_shared_step() -> No
         is_first = rounds.count(partition) == 1
         return {"w": arrays["w"] + (0.001 * noise**5 if is_first else 0.15 * noise)}
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(nmse=0.2)")
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(nmse=0.2)", seed=0)
     model = record_of(w=rng.standard_normal(40_000, "f"))
     train(strategy, app_of(step), arrays=model, num_rounds=5)
     assert "large-update" in {row["reason"] for row in strategy.ledger.arrays()}

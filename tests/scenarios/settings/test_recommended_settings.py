@@ -156,7 +156,7 @@ def test_the_settings_that_an_error_recommends_train(
     monkeypatch.chdir(tmp_path)
 
     def run(settings: Mapping[str, Any]) -> np.ndarray:
-        strategy = Compressed(inner(), **settings)
+        strategy = Compressed(inner(), seed=0, **settings)
         arrays = record_of(w=np.zeros(SHAPE, np.float32))
         return train(strategy, app_of(step), arrays=arrays).arrays["w"].numpy()
 
@@ -214,7 +214,7 @@ def test_the_settings_that_the_log_recommends_have_the_stated_effect(
     right: Mapping[str, Any],
 ) -> None:
     def run(**settings: Any) -> tuple[str, float, np.ndarray]:
-        strategy = Compressed(fedavg(), **settings)
+        strategy = Compressed(fedavg(), seed=0, **settings)
         arrays = record_of(w=np.zeros(SHAPE), head=np.ones(SHAPE))
         with logged() as lines:
             result = train(strategy, app_of(app), arrays=arrays, num_rounds=3)

@@ -64,7 +64,7 @@ def models(
         del server_round
         seen.append(arrays["w"].numpy().astype(np.float64))
 
-    strategy = Compressed(inner, uplink, feedback, scale_key=scale_key)
+    strategy = Compressed(inner, uplink, feedback, scale_key=scale_key, seed=0)
     config = ConfigRecord()
     train(strategy, num_rounds=num_rounds, config=config, evaluate_fn=evaluate)
     return seen
@@ -82,7 +82,7 @@ def test_a_large_learning_rate_increase_rejects_no_client(
         def lr(self, server_round: int) -> float:
             return 1e-6 if server_round == 1 else INITIAL_LR
 
-    strategy = Compressed(Warming(0), "identity()", scale_key=key)
+    strategy = Compressed(Warming(0), "identity()", scale_key=key, seed=0)
     found = train(strategy, num_rounds=3, num_nodes=num_nodes, config=ConfigRecord())
     expected = fedavg_by_hand(2, range(num_nodes), INITIAL_LR)
     np.testing.assert_allclose(found.arrays["w"].numpy(), expected, atol=1e-4)
@@ -135,7 +135,9 @@ def test_a_learning_rate_drop_does_not_increase_the_error_of_ef21() -> None:
 def test_the_scale_equals_the_learning_rate_in_the_config() -> None:
     grid = LoopbackGrid(quadratic_app(), 2)
     requests = record_requests(grid)
-    train(Compressed(Dropping(2), "identity()"), grid=grid, config=ConfigRecord())
+    train(
+        Compressed(Dropping(2), "identity()", seed=0), grid=grid, config=ConfigRecord()
+    )
     scales = [request.learning_rate for request in requests]
     assert scales == [INITIAL_LR] * 2 + [INITIAL_LR * DROP] * 2
 
@@ -162,7 +164,7 @@ def test_clients_may_have_different_learning_rates() -> None:
 
     def trained(fraction: float, *settings: str) -> np.ndarray:
         inner = MixedLearningRates(fraction_train=fraction, fraction_evaluate=0.0)
-        strategy = Compressed(inner, *settings) if settings else inner
+        strategy = Compressed(inner, *settings, seed=0) if settings else inner
         arrays = train(strategy, grid=grid, num_rounds=40).arrays
         return np.concatenate([x.numpy().reshape(-1) for x in arrays.values()])
 
@@ -185,7 +187,12 @@ def test_an_invalid_learning_rate_gives_a_scale_of_one(lr: object) -> None:
 
     grid.on_request = record_scale
     config = ConfigRecord({"lr": lr})
-    train(Compressed(FedAvg(), "identity()"), grid=grid, config=config, num_rounds=1)
+    train(
+        Compressed(FedAvg(), "identity()", seed=0),
+        grid=grid,
+        config=config,
+        num_rounds=1,
+    )
     assert scales == [1.0] * 4
 
 
@@ -201,7 +208,7 @@ def sampled_distances(num_rounds: int = 60) -> list[float]:
 
     inner = FedAvg(fraction_train=0.25, fraction_evaluate=0.0)
     train(
-        Compressed(inner, "*: topk(fraction=0.3)", "ef21"),
+        Compressed(inner, "*: topk(fraction=0.3)", "ef21", seed=0),
         num_nodes=20,
         num_rounds=num_rounds,
         evaluate_fn=evaluate,

@@ -39,7 +39,7 @@ UPLINK = "*: topk(fraction=linear(1.0, 0.2, rounds=5))"
 def test_bytes_follow_the_schedule(feedback: str) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     requests = record_requests(grid)
-    strategy = Compressed(FedAvg(), UPLINK, feedback)
+    strategy = Compressed(FedAvg(), UPLINK, feedback, seed=0)
     result = train(strategy, grid=grid, num_rounds=len(KEPT))
     specs = [r.codec for r in requests]
     assert all(str(fll.parse_rules(text)[0]) == text for text in specs)
@@ -58,16 +58,18 @@ def test_bytes_follow_the_schedule(feedback: str) -> None:
 
 def test_feedback_state_survives_a_change_of_compressor() -> None:
     """Once its compressor is lossless, EF21 takes the same steps as FedAvg."""
-    before = train(Compressed(FedAvg(), "*: topk(k=3)", "ef21"), num_rounds=2).arrays
+    before = train(
+        Compressed(FedAvg(), "*: topk(k=3)", "ef21", seed=0), num_rounds=2
+    ).arrays
     uplink = "*: steps(topk(k=3), at=3, then=identity())"
-    after = train(Compressed(FedAvg(), uplink, "ef21"), num_rounds=4).arrays
+    after = train(Compressed(FedAvg(), uplink, "ef21", seed=0), num_rounds=4).arrays
     exact = train(FedAvg(), num_rounds=2, arrays=before).arrays
     assert distance(exact, after) < 1e-6 < distance(before, after)
 
 
 def test_warm_starts_reset_when_the_rank_changes() -> None:
     uplink = "*: powersgd(rank=steps(2, at=3, then=1))"
-    strategy = Compressed(FedAvg(), uplink)
+    strategy = Compressed(FedAvg(), uplink, seed=0)
     with logged() as lines:
         train(strategy, num_rounds=5)
     assert not lines
@@ -110,7 +112,7 @@ def test_clients_reject_an_unresolved_schedule() -> None:
 def test_every_round_of_a_schedule_must_suit_the_feedback_method(
     uplink: str, feedback: str, pattern: str
 ) -> None:
-    strategy = Compressed(FedAvg(), uplink, feedback)
+    strategy = Compressed(FedAvg(), uplink, feedback, seed=0)
     with pytest.raises(SettingError, match=pattern):
         train(strategy)
     assert strategy.ledger.rounds() == []
@@ -120,7 +122,7 @@ def test_dianas_rate_is_set_by_the_round_with_the_most_variance() -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     requests = record_requests(grid)
     uplink = "*: randk(k=linear(30, 3, rounds=4))"
-    train(Compressed(FedAvg(), uplink, "diana"), grid=grid, num_rounds=5)
+    train(Compressed(FedAvg(), uplink, "diana", seed=0), grid=grid, num_rounds=5)
     used = {r.feedback for r in requests}
     assert used == {f"diana(rate={3 / 30})"}
 
@@ -145,7 +147,7 @@ def test_invalid_schedules_are_rejected_at_construction() -> None:
 def test_schedules_follow_the_server_round() -> None:
     """A loop that skips to a later round gets that round's settings."""
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    strategy = Compressed(FedAvg(), UPLINK)
+    strategy = Compressed(FedAvg(), UPLINK, seed=0)
     train(strategy, grid=grid, num_rounds=1)
     config = ConfigRecord({"lr": 0.1})
     messages = strategy.configure_train(4, initial_arrays(), config, grid)

@@ -30,7 +30,10 @@ TOPK = "*: topk(fraction=0.2)"
     ],
 )
 def test_an_assignment_equals_the_argument(settings):
-    assigned, given = Compressed(FedAvg()), Compressed(FedAvg(), **settings)
+    assigned, given = (
+        Compressed(FedAvg(), seed=0),
+        Compressed(FedAvg(), **{"seed": 0} | settings),
+    )
     for name, value in settings.items():
         setattr(assigned, name, value)
     found, expected = (train(s).arrays["w"].numpy() for s in (assigned, given))
@@ -39,14 +42,17 @@ def test_an_assignment_equals_the_argument(settings):
 
 
 def test_a_checkpoint_can_be_assigned_as_a_string(tmp_path):
-    strategy = Compressed(FedAvg())
+    strategy = Compressed(FedAvg(), seed=0)
     strategy.checkpoint = str(tmp_path / "checkpoint")
     train(strategy)
     assert strategy.checkpoint.exists()
 
 
 def test_settings_can_be_copied_from_another_wrapper():
-    source, target = Compressed(FedAvg(), TOPK, "ef21"), Compressed(FedAvg())
+    source, target = (
+        Compressed(FedAvg(), TOPK, "ef21", seed=0),
+        Compressed(FedAvg(), seed=0),
+    )
     for name in ("uplink", "feedback", "downlink"):
         setattr(target, name, getattr(source, name))
         assert getattr(target, name) == getattr(source, name)
@@ -56,7 +62,7 @@ def test_settings_can_be_copied_from_another_wrapper():
     ("name", "value"), [("uplink", "topq()"), ("feedback", "e"), ("max_norm", 0.5)]
 )
 def test_an_invalid_assignment_is_rejected_and_changes_nothing(name, value):
-    strategy = Compressed(FedAvg())
+    strategy = Compressed(FedAvg(), seed=0)
     before = getattr(strategy, name)
     with pytest.raises(CompressionError):
         setattr(strategy, name, value)
@@ -65,7 +71,7 @@ def test_an_invalid_assignment_is_rejected_and_changes_nothing(name, value):
 
 
 def test_an_assignment_during_a_run_is_reported(caplog):
-    strategy = Compressed(FedAvg())
+    strategy = Compressed(FedAvg(), seed=0)
     strategy.seed = 1
     assert "from the next run" not in caplog.text
     train(strategy, evaluate_fn=lambda *_: setattr(strategy, "uplink", TOPK))
@@ -77,7 +83,7 @@ def test_an_assignment_during_a_run_is_reported(caplog):
 def test_a_shadowed_attribute_is_reported_once_when_read(name, caplog):
     inner = FedAvg()
     setattr(inner, name, 42)
-    train(strategy := Compressed(inner))
+    train(strategy := Compressed(inner, seed=0))
     assert "attribute of both" not in caplog.text
     assert getattr(strategy, name) != 42 != getattr(strategy, name)
     assert caplog.text.count(f"use strategy.inner.{name}") == 1
@@ -96,7 +102,7 @@ def test_an_explicit_default_spec_string_is_not_replaced():
 def test_a_timeout_of_two_days_is_kept(make):
     grid, lifetimes = LoopbackGrid(quadratic_app(), 2), []
     grid.on_request = lambda message: lifetimes.append(message.metadata.ttl)
-    train(Compressed(make()), grid=grid, num_rounds=1, timeout=172_800)
+    train(Compressed(make(), seed=0), grid=grid, num_rounds=1, timeout=172_800)
     assert lifetimes[-1] == pytest.approx(172_800, abs=60)
 
 
@@ -113,7 +119,7 @@ def test_registration_waits_no_longer_than_a_round(wraps_grid):
     if wraps_grid:
         train(inner, grid=CompressedGrid(grid), timeout=30)
     else:
-        train(Compressed(inner), grid=grid, timeout=30)
+        train(Compressed(inner, seed=0), grid=grid, timeout=30)
     assert set(timeouts) == {30}
 
 

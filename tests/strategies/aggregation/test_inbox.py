@@ -69,7 +69,7 @@ def check(
     inner: type[FedAvg] = FedAvg,
 ) -> None:
     app = quadratic_app([changing(change, bad), CompressionMod()])
-    strategy = Compressed(inner(), uplink="identity()", feedback=feedback)
+    strategy = Compressed(inner(), uplink="identity()", feedback=feedback, seed=0)
     with logged() as lines:
         result = train(strategy, app, num_rounds=NUM_ROUNDS)
     others = [i for i in range(NUM_NODES) if i != bad]
@@ -138,7 +138,7 @@ class Twice(FedAvg):
 def test_an_unrequested_compressed_reply_is_rejected() -> None:
     compress = changing(lambda reply: put(reply, b""), BAD)
     app = quadratic_app([compress, CompressionMod()])
-    strategy = Compressed(Twice(fraction_evaluate=0.0))
+    strategy = Compressed(Twice(fraction_evaluate=0.0), seed=0)
     found = train(strategy, app, num_rounds=NUM_ROUNDS).arrays["w"].numpy()
     honest = [i for i in range(NUM_NODES) if i != BAD]
     np.testing.assert_allclose(found, fedavg_by_hand(NUM_ROUNDS, honest), rtol=1e-4)
@@ -195,7 +195,7 @@ def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -
     feedback, reason, inconsistent = INCONSISTENT_CLIENTS[name]
     if reason == "its error-feedback state is lost" and memory == "per-node":
         reason = ""  # it rejoins in each round, which affects no other client
-    strategy = Compressed(FedAvg(), "identity()", feedback, memory=memory)
+    strategy = Compressed(FedAvg(), "identity()", feedback, memory=memory, seed=0)
     grid = LoopbackGrid(quadratic_app([inconsistent, CompressionMod()]), NUM_NODES)
     distances: list[float] = []
     honest = [i for i in range(NUM_NODES) if i != BAD]
@@ -240,7 +240,7 @@ def test_a_copy_of_another_clients_reply_is_rejected(feedback: str) -> None:
 
     app = quadratic_app([changing(steal, BAD), spy, CompressionMod()])
     grid = LoopbackGrid(app, NUM_NODES)
-    strategy = Compressed(OthersFirst(), uplink="identity()", feedback=feedback)
+    strategy = Compressed(OthersFirst(), uplink="identity()", feedback=feedback, seed=0)
     with logged() as lines:
         result = train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
     expected = fedavg_by_hand(NUM_ROUNDS, [0, 2, 3])
@@ -271,7 +271,7 @@ def test_implausible_exact_arrays_are_rejected(name: str, inner: type[FedAvg]) -
     arrays = initial_arrays(buffers=True)
     app = quadratic_app([changing(on_reply(change), BAD), CompressionMod()])
     with logged() as lines:
-        strategy = Compressed(inner(), uplink="identity()", feedback="plain")
+        strategy = Compressed(inner(), uplink="identity()", feedback="plain", seed=0)
         result = train(strategy, app, num_rounds=NUM_ROUNDS, arrays=arrays)
     others = [i for i in range(NUM_NODES) if i != BAD]
     expected = fedavg_by_hand(NUM_ROUNDS, others)
@@ -306,7 +306,7 @@ def test_a_malicious_registration_does_not_affect_other_clients(key: object) -> 
         return reply
 
     app = quadratic_app([tamper, CompressionMod()])
-    result = train(Compressed(FedAvg(), uplink="identity()"), app)
+    result = train(Compressed(FedAvg(), uplink="identity()", seed=0), app)
     # An invalid client key excludes the node; any valid key is accepted.
     is_valid = isinstance(key, str) and 0 < len(key) <= 128 and key.isprintable()
     expected = fedavg_by_hand(2, range(NUM_NODES) if is_valid else [0, 2, 3])
@@ -326,7 +326,7 @@ def test_invalid_evaluation_replies_are_rejected() -> None:
 
     app = quadratic_app([tamper, CompressionMod()])
     with logged() as lines:
-        result = train(Compressed(FedAvg(), uplink="identity()"), app)
+        result = train(Compressed(FedAvg(), uplink="identity()", seed=0), app)
     assert sorted(result.evaluate_metrics_clientapp) == [1, 2]
     assert all(
         np.isfinite(m["error"]) for m in result.evaluate_metrics_clientapp.values()
@@ -356,5 +356,5 @@ def test_a_new_array_is_averaged_over_exact_and_compressed_replies() -> None:
     app = quadratic_app(
         [changing(on_reply(compress), BAD), CompressionMod(), add_everywhere]
     )
-    arrays = train(Compressed(FedAvg(), "identity()"), app, num_rounds=1).arrays
+    arrays = train(Compressed(FedAvg(), "identity()", seed=0), app, num_rounds=1).arrays
     np.testing.assert_allclose(arrays["sum"].numpy(), 2.0, rtol=1e-6)

@@ -61,7 +61,7 @@ def errors(number, feedback: str, memory: str) -> list[float]:
 
     app = quadratic_app([CompressionMod(), with_examples(number)])
     inner = FedAvg(fraction_evaluate=0.0)
-    strategy = Compressed(inner, UPLINK, feedback, memory=memory)
+    strategy = Compressed(inner, UPLINK, feedback, memory=memory, seed=0)
     train(strategy, app, num_rounds=25, evaluate_fn=record_error)
     return [error / found[0] for error in found]
 
@@ -146,7 +146,10 @@ def test_new_clients_are_weighted_by_their_reported_examples() -> None:
         strategy = RoundRobin(fraction_evaluate=0.0)
         mods = [with_examples(lambda partition, _: 10**partition)]
         if settings is not None:
-            strategy, mods = Compressed(strategy, **settings), [CompressionMod(), *mods]
+            strategy, mods = (
+                Compressed(strategy, seed=0, **settings),
+                [CompressionMod(), *mods],
+            )
         grid = LoopbackGrid(quadratic_app(mods), NUM_NODES, node_ids=range(1, 5))
         found.append(train(strategy, grid=grid, num_rounds=6).arrays)
     assert distance(*found) < 1e-6
@@ -217,7 +220,10 @@ def test_moments_tolerate_changing_example_counts() -> None:
     for number in (lambda p, _: num_examples(p), varying, shrinking):
         app = moments_federation.app([CompressionMod(), with_examples(number)])
         strategy = Compressed(
-            FedAvg(fraction_evaluate=0.0), moments_federation.EXACT, moments=Moments()
+            FedAvg(fraction_evaluate=0.0),
+            moments_federation.EXACT,
+            moments=Moments(),
+            seed=0,
         )
         result = moments_federation.run(strategy, app, num_rounds=5)
         losses.append(moments_federation.loss_of(result))
@@ -247,7 +253,7 @@ def test_a_strategy_may_keep_updates_for_a_later_round(settings) -> None:
     def add_one(arrays: Arrays, partition: int) -> Arrays:
         return {"w": arrays["w"] + 1}
 
-    strategy = Compressed(Buffered(), **settings)
+    strategy = Compressed(Buffered(), seed=0, **settings)
     found = train(
         strategy, app_of(add_one), num_rounds=8, arrays=record_of(w=np.zeros(50))
     )
@@ -289,7 +295,7 @@ def test_a_lost_update_is_not_sent_again() -> None:
         grid = LoopbackGrid(quadratic_app(mods), NUM_NODES, faults=ScriptedFaults(late))
         strategy = FedAvg(fraction_evaluate=0.0)
         if mods is None:
-            strategy = Compressed(strategy, "identity()")
+            strategy = Compressed(strategy, "identity()", seed=0)
         final_models.append(
             train(strategy, grid=grid, num_rounds=12).arrays["w"].numpy()
         )
@@ -410,7 +416,9 @@ def test_clients_may_reply_with_deltas_instead_of_models() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         return {"w": ((targets[partition] - arrays["w"]) / 4).astype(np.float32)}
 
-    strategy = Compressed(Adding(fraction_evaluate=0.0), "*: topk(fraction=0.2)")
+    strategy = Compressed(
+        Adding(fraction_evaluate=0.0), "*: topk(fraction=0.2)", seed=0
+    )
     arrays = record_of(w=np.ones(2000, np.float32))
     found = train(strategy, app_of(step), arrays=arrays, num_rounds=25).arrays
     assert distance(record_of(w=targets.mean(0)), found) < 0.1

@@ -81,7 +81,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(
     name: str, feedback: str, tmp_path: Path
 ) -> None:
     def make(path: Path | None) -> Compressed:
-        return Compressed(INNERS[name](), UPLINK, feedback, checkpoint=path)
+        return Compressed(INNERS[name](), UPLINK, feedback, checkpoint=path, seed=0)
 
     uninterrupted = train(make(None), num_rounds=7, evaluate_fn=killing(-1))
     resumed = interrupted(make, tmp_path / "c", at=3, num_rounds=7)
@@ -118,7 +118,9 @@ def test_a_model_whose_shapes_and_dtypes_have_changed_resumes(tmp_path: Path) ->
     path, grid = tmp_path / "c", LoopbackGrid(app_of(step), 2)
     first = record_of(trees=np.zeros(0, np.uint8), w=np.array([0, 0]))
     for num_rounds, resume in ((2, None), (3, path)):
-        strategy = Compressed(Collecting(fraction_evaluate=0.0), checkpoint=path)
+        strategy = Compressed(
+            Collecting(fraction_evaluate=0.0), checkpoint=path, seed=0
+        )
         result = strategy.start(grid, first, num_rounds=num_rounds, resume=resume)
     assert result.arrays["trees"].numpy().tolist() == [7, 7, 7]
     assert result.arrays["w"].numpy().tolist() == [1.5, 1.5]
@@ -138,7 +140,7 @@ def test_schedules_resume_at_the_saved_round(
 
     def make(path: Path | None) -> Compressed:
         made = Compressed(
-            FedAvg(), SCHEDULE, feedback, downlink=downlink, checkpoint=path
+            FedAvg(), SCHEDULE, feedback, downlink=downlink, checkpoint=path, seed=0
         )
         strategies.append(made)
         return made
@@ -159,7 +161,9 @@ def test_an_eviction_is_checkpointed_immediately(memory: str, tmp_path: Path) ->
     path = tmp_path / "c"
 
     def make() -> Compressed:
-        return Compressed(FedAvg(), UPLINK, "ef21", checkpoint=path, memory=memory)
+        return Compressed(
+            FedAvg(), UPLINK, "ef21", checkpoint=path, memory=memory, seed=0
+        )
 
     def evaluate(server_round: int, arrays: ArrayRecord) -> None:
         if server_round == 2:
@@ -181,7 +185,9 @@ def test_a_run_resumes_without_a_clients_state(memory: str, tmp_path: Path) -> N
     path = tmp_path / "c"
 
     def make() -> Compressed:
-        return Compressed(FedAvg(), UPLINK, "ef21", checkpoint=path, memory=memory)
+        return Compressed(
+            FedAvg(), UPLINK, "ef21", checkpoint=path, memory=memory, seed=0
+        )
 
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     train(make(), grid=grid, num_rounds=3)
@@ -217,10 +223,10 @@ def test_attributes_modified_in_place_are_restored() -> None:
 def test_resuming_a_finished_run_returns_the_same_result(tmp_path: Path) -> None:
     path = tmp_path / "c"
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    first = train(Compressed(FedAvg(), UPLINK, checkpoint=path), grid=grid)
+    first = train(Compressed(FedAvg(), UPLINK, checkpoint=path, seed=0), grid=grid)
     num_events = len(grid.events)
     with logged() as lines:
-        again = Compressed(FedAvg(), UPLINK).start(
+        again = Compressed(FedAvg(), UPLINK, seed=0).start(
             grid, initial_arrays(), num_rounds=2, resume=path
         )
     assert any("the checkpoint is from round 2, and num_rounds=2" in x for x in lines)
@@ -253,22 +259,24 @@ def test_adaptive_clipping_norm_is_resumed(tmp_path: Path) -> None:
 
 def test_resuming_keeps_the_hyperparameters_of_the_new_strategy(tmp_path: Path) -> None:
     path = tmp_path / "c"
-    train(Compressed(FedAdam(eta=0.3), UPLINK, checkpoint=path))
+    train(Compressed(FedAdam(eta=0.3), UPLINK, checkpoint=path, seed=0))
     inner = FedAdam(eta=0.01)
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    Compressed(inner, UPLINK).start(grid, initial_arrays(), num_rounds=3, resume=path)
+    Compressed(inner, UPLINK, seed=0).start(
+        grid, initial_arrays(), num_rounds=3, resume=path
+    )
     assert inner.eta == 0.01
     assert inner.m_t is not None
 
 
 def test_a_mismatched_checkpoint_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "c"
-    train(Compressed(FedAvg(), UPLINK, checkpoint=path))
+    train(Compressed(FedAvg(), UPLINK, checkpoint=path, seed=0))
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
 
     def resume(arrays: ArrayRecord, **settings: Any) -> None:
         defaults = {"inner": FedAvg(), "uplink": UPLINK}
-        strategy = Compressed(**(defaults | settings))
+        strategy = Compressed(seed=0, **(defaults | settings))
         strategy.start(grid, arrays, num_rounds=3, resume=path)
 
     with pytest.raises(SettingError, match=r'feedback="ef\(ahead=0.5\)", found "ef21"'):
@@ -288,7 +296,7 @@ def test_an_unserializable_privacy_accountant_is_rejected(tmp_path: Path) -> Non
     inner = FedAvg()
     inner.accountant = object()
     with pytest.raises(SettingError, match="accountant of FedAvg cannot be saved"):
-        train(Compressed(inner, UPLINK, checkpoint=tmp_path / "c"))
+        train(Compressed(inner, UPLINK, checkpoint=tmp_path / "c", seed=0))
 
 
 # --- serialization and files ----------------------------------------------------------
@@ -368,7 +376,7 @@ def test_an_app_without_evaluation_resumes(tmp_path: Path) -> None:
     quadratic = quadratic_app([])
     app.train()(lambda message, context: quadratic(message, context))
     for resume in (None, path):
-        strategy = Compressed(FedAvg(), checkpoint=path)
+        strategy = Compressed(FedAvg(), checkpoint=path, seed=0)
         options = {"evaluate_fn": killing(2)} if resume is None else {"resume": resume}
         try:
             result = train(strategy, app, num_rounds=3, **options)

@@ -186,7 +186,7 @@ def test_mismatched_checkpoints_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(SettingError, match="other names, shapes or dtypes"):
         Consensus(MIXING).start(grid, wrong, 3, resume=path)
     with pytest.raises(SettingError, match=r"Compressed: .* of another kind"):
-        Compressed(FedAvg()).start(grid, initial(), 3, resume=path)
+        Compressed(FedAvg(), seed=0).start(grid, initial(), 3, resume=path)
     with pytest.raises(SettingError, match=r"Gossip: .* written by Consensus"):
         Gossip(CYCLE).start(grid, initial(), 3, resume=path)
     with pytest.raises(ProtocolError, match="Gossip: there is no checkpoint"):

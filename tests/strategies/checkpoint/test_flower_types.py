@@ -98,8 +98,8 @@ def test_records_survive_a_resume(tmp_path: Path) -> None:
             return arrays, metrics
 
     first, resumed, path = Remembering(), Remembering(), tmp_path / "run.ckpt"
-    train(Compressed(first, checkpoint=path), num_rounds=1)
-    train(Compressed(resumed), num_rounds=2, resume=path)
+    train(Compressed(first, checkpoint=path, seed=0), num_rounds=1)
+    train(Compressed(resumed, seed=0), num_rounds=2, resume=path)
     assert list(resumed.rounds) == ["1", "2"]
     assert resumed.rounds["1"] == first.rounds["1"]
 
@@ -120,9 +120,9 @@ def test_parameters_survive_a_legacy_resume(tmp_path: Path) -> None:
             return model, metrics
 
     first, resumed, path = Remembering(), Remembering(), tmp_path / "run.ckpt"
-    legacy.train(Compressed(first, checkpoint=path), legacy.wrapped(), 1)
+    legacy.train(Compressed(first, checkpoint=path, seed=0), legacy.wrapped(), 1)
     with logged() as lines:
-        legacy.train(Compressed(resumed, resume=path), legacy.wrapped(), 2)
+        legacy.train(Compressed(resumed, resume=path, seed=0), legacy.wrapped(), 2)
     assert len(resumed.models) == 2
     assert resumed.models[0] == first.models[0]
     assert resumed.initial_parameters == first.initial_parameters

@@ -89,7 +89,7 @@ def test_every_strategy_matches_the_reference_implementation(
     make = (LINEAR | OTHERS)[name]
     expected = train(make(), quadratic_app([feedback()]), num_rounds=NUM_ROUNDS)
     memory = "sum" if feedback is plain else "per-node"
-    strategy = Compressed(make(), UPLINK, feedback.__name__, memory=memory)
+    strategy = Compressed(make(), UPLINK, feedback.__name__, memory=memory, seed=0)
     found = train(strategy, num_rounds=NUM_ROUNDS)
     assert distance(expected.arrays, found.arrays) < 1e-5
     uncompressed = train(make(), num_rounds=NUM_ROUNDS)
@@ -125,7 +125,7 @@ def train_with_local_dp(
     mods = [seed_noise(), noisy]
     app = quadratic_app(mods if uplink is None else [CompressionMod(), *mods])
     inner = FedAvg(fraction_evaluate=0.0)
-    strategy = inner if uplink is None else Compressed(inner, uplink, feedback)
+    strategy = inner if uplink is None else Compressed(inner, uplink, feedback, seed=0)
     return train(strategy, app, num_rounds=num_rounds)
 
 

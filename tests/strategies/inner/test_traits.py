@@ -66,7 +66,7 @@ def test_lossless_uplink_preserves_every_strategys_result(name: str) -> None:
     if name in LINEAR:
         methods.append(("ef21", "sum"))
     for feedback, memory in methods:
-        strategy = Compressed(make(), "identity()", feedback, memory=memory)
+        strategy = Compressed(make(), "identity()", feedback, memory=memory, seed=0)
         compressed = train(strategy, num_rounds=3)
         assert distance(plain.arrays, compressed.arrays) < 2e-6
         assert np.linalg.norm(compressed.arrays["w"].numpy()) > 0.05
@@ -104,7 +104,9 @@ class Recording(FedAvg):
 
 def test_each_decoded_reply_equals_its_clients_state() -> None:
     inner = Recording()
-    strategy = Compressed(inner, "*: topk(fraction=0.3)", "ef21", memory="per-node")
+    strategy = Compressed(
+        inner, "*: topk(fraction=0.3)", "ef21", memory="per-node", seed=0
+    )
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     train(strategy, grid=grid, num_rounds=5)
     assert len(inner.given) == NUM_NODES
@@ -118,13 +120,15 @@ def test_each_decoded_reply_equals_its_clients_state() -> None:
 
 
 def test_a_custom_strategy_can_be_declared_linear() -> None:
-    compressed = train(Compressed(Overriding(), "identity()", "ef21", linear=True))
+    compressed = train(
+        Compressed(Overriding(), "identity()", "ef21", linear=True, seed=0)
+    )
     assert distance(train(FedAvg()).arrays, compressed.arrays) < 1e-6
 
 
 def test_a_dp_wrapper_around_compressed_is_rejected() -> None:
     wrong = DifferentialPrivacyServerSideFixedClipping(
-        Compressed(FedAvg(), "identity()", "plain"), 0.0, 1.0, 4
+        Compressed(FedAvg(), "identity()", "plain", seed=0), 0.0, 1.0, 4
     )
     with pytest.raises(ProtocolError, match="must be the outermost wrapper"):
         train(wrong)
@@ -132,9 +136,11 @@ def test_a_dp_wrapper_around_compressed_is_rejected() -> None:
 
 def test_server_side_dp_clips_the_decoded_updates() -> None:
     norm = 0.5
-    result = train(Compressed(clipped(norm), "identity()", "plain"), num_rounds=1)
+    result = train(
+        Compressed(clipped(norm), "identity()", "plain", seed=0), num_rounds=1
+    )
     assert np.linalg.norm(result.arrays["w"].numpy()) <= norm * (1 + 1e-6)
-    unclipped = train(Compressed(FedAvg(), "identity()", "plain"), num_rounds=1)
+    unclipped = train(Compressed(FedAvg(), "identity()", "plain", seed=0), num_rounds=1)
     assert np.linalg.norm(unclipped.arrays["w"].numpy()) > 2 * norm
 
 
@@ -145,7 +151,7 @@ def test_an_undecodable_reply_does_not_make_dp_skip_the_round() -> None:
         reply.content["metrics"]["num-examples"] = -1
 
     app = quadratic_app([changing(corrupt, 1), CompressionMod()])
-    strategy = Compressed(clipped(), "identity()", "plain")
+    strategy = Compressed(clipped(), "identity()", "plain", seed=0)
     result = train(strategy, app)
     assert sorted(result.train_metrics_clientapp) == [1, 2]
     assert np.linalg.norm(result.arrays["w"].numpy()) > 0.1
@@ -160,7 +166,7 @@ def test_an_error_does_not_make_dp_skip_the_round(name: str) -> None:
         raise RuntimeError("out of memory")
 
     app = quadratic_app([changing(fail, 1), CompressionMod()])
-    result = train(Compressed(OTHERS[name](), "identity()", "plain"), app)
+    result = train(Compressed(OTHERS[name](), "identity()", "plain", seed=0), app)
     assert sorted(result.train_metrics_clientapp) == [1, 2]
     assert np.linalg.norm(result.arrays["w"].numpy()) > 0.1
 
@@ -175,7 +181,7 @@ def test_dp_continues_after_a_round_without_usable_replies(name: str) -> None:
             reply.content["metrics"]["num-examples"] = -1
 
     app = quadratic_app([changing(corrupt, *range(NUM_NODES)), CompressionMod()])
-    strategy = Compressed(OTHERS[name](), "identity()", "plain")
+    strategy = Compressed(OTHERS[name](), "identity()", "plain", seed=0)
     result = train(strategy, app)
     assert sorted(result.train_metrics_clientapp) == [2]
     assert np.linalg.norm(result.arrays["w"].numpy()) > 0.1
@@ -192,7 +198,7 @@ def test_a_nan_loss_does_not_reach_the_model() -> None:
         reply.content["metrics"]["loss"] = float("nan")  # QFedAvg weighs by it
 
     app = quadratic_app([changing(corrupt, 1), CompressionMod()])
-    result = train(Compressed(OTHERS["QFedAvg"](), "identity()", "plain"), app)
+    result = train(Compressed(OTHERS["QFedAvg"](), "identity()", "plain", seed=0), app)
     assert sorted(result.train_metrics_clientapp) == [1, 2]
     assert np.isfinite(result.arrays["w"].numpy()).all()
 
@@ -216,7 +222,7 @@ CLIENT_SIDE = {
 def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
     make, clipping_mod = CLIENT_SIDE[name]
     app = quadratic_app([CompressionMod(), clipping_mod])
-    result = train(Compressed(make(), uplink, "plain"), app, num_rounds=1)
+    result = train(Compressed(make(), uplink, "plain", seed=0), app, num_rounds=1)
     norm = np.linalg.norm(result.arrays["w"].numpy())
     assert 0.1 < norm <= 1.0 + 1e-6
 
@@ -226,7 +232,7 @@ def test_the_defaults_keep_the_clipping_norm(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     make, clipping_mod = CLIENT_SIDE[name]
-    strategy = Compressed(make())
+    strategy = Compressed(make(), seed=0)
     strategy.seed = 3  # parses all arguments again
     app = quadratic_app([CompressionMod(), clipping_mod])
     result = train(strategy, app, num_rounds=1)
@@ -266,7 +272,7 @@ def test_the_metrics_function_sees_every_reply_once_a_round(wrapped: bool) -> No
         return MetricRecord({"seen": len(records)})
 
     inner = FedAvg(train_metrics_aggr_fn=aggregate_metrics)
-    strategy = Compressed(Delegating(inner) if wrapped else inner, linear=True)
+    strategy = Compressed(Delegating(inner) if wrapped else inner, linear=True, seed=0)
     result = train(strategy, arrays=initial_arrays(buffers=True), num_rounds=3)
     assert calls == [[10, 20, 30, 40]] * 3
     assert result.train_metrics_clientapp[3]["seen"] == 4

@@ -54,7 +54,7 @@ def create_grid():
 
 def run(rounds, grid=None, **settings):
     """Return the ledger and the final weights of a run."""
-    strategy = Compressed(Scheduled(rounds), downlink=None, **settings)
+    strategy = Compressed(Scheduled(rounds), downlink=None, seed=0, **settings)
     grid = grid or create_grid()
     result = train(
         strategy, grid=grid, arrays=record_of(w=START), num_rounds=len(rounds)
@@ -238,7 +238,9 @@ def test_the_legacy_api_counts_absences():
             wanted = "c1" if server_round == 12 else "c0"
             return [pair for pair in pairs if pair[0].cid == wanted]
 
-    strategy = Compressed(Late(**legacy.options(fraction_evaluate=0.0)), downlink=None)
+    strategy = Compressed(
+        Late(**legacy.options(fraction_evaluate=0.0)), downlink=None, seed=0
+    )
     legacy.train(strategy, legacy.wrapped(), 13)
     rows = [r for r in strategy.ledger.arrays() if r["reason"] == "long-absence"]
     sizes = [x.nbytes for x in legacy.initial_model()]

@@ -28,7 +28,7 @@ def measure_last_round(ledger):
 def test_only_the_default_downlink_follows_large_server_steps(optimizer):
     def measure_downlink(spec):
         inner = optimizer(fraction_evaluate=0.0, eta=0.03, tau=1e-9)
-        strategy = Compressed(inner, downlink=spec)
+        strategy = Compressed(inner, downlink=spec, seed=0)
         train(strategy, build_app(), arrays=record_of(w=START), num_rounds=4)
         return measure_last_round(strategy.ledger)[1]
 

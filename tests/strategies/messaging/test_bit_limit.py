@@ -51,7 +51,7 @@ def run(inner, num_rounds, start=START, scale=0.001, **settings):
 
     grid = LoopbackGrid(app_of(step), 2)
     requests = record_requests(grid)
-    strategy = Compressed(inner, downlink=None, **settings)
+    strategy = Compressed(inner, downlink=None, seed=0, **settings)
     train(strategy, grid=grid, arrays=record_of(w=start), num_rounds=num_rounds)
     return strategy.ledger.rounds(), requests
 

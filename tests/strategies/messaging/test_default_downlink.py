@@ -60,7 +60,7 @@ def downlink_fraction(strategy: Compressed, last: int = 0) -> float:
 def test_downlink_is_compressed_by_default_if_the_uplink_is(
     size: int, settings: dict[str, Any], is_whole: bool
 ) -> None:
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), **settings)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
     train(strategy, app_of(step), arrays=initial_model(size), num_rounds=4)
     assert (
         downlink_fraction(strategy) >= 1.0
@@ -91,12 +91,12 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
 def test_preset_strategy_and_feedback_select_the_compressors(
     inner: Callable[[], FedAvg], settings: dict[str, Any], uplink: str, downlink: str
 ) -> None:
-    strategy = Compressed(inner(), **settings)
+    strategy = Compressed(inner(), seed=0, **settings)
     assert (str(strategy.uplink.codec), str(strategy.downlink)) == (uplink, downlink)
 
 
 def test_downlink_spec_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     caplog.set_level("INFO", "flwr")
     strategy.summary()
     for size in (300_000, 30_000, 30):
@@ -125,7 +125,7 @@ def test_resumed_run_keeps_an_uncompressed_downlink(
         ({"downlink": None}, {}, {"downlink": True}), 2
     ):
         inner = FedAvg(fraction_evaluate=0.0)
-        strategy = Compressed(inner, checkpoint=path, **settings)
+        strategy = Compressed(inner, checkpoint=path, seed=0, **settings)
         resume = path if found else None
         arrays = initial_model(10_000)
         train(strategy, grid=grid, arrays=arrays, num_rounds=num_rounds, resume=resume)

@@ -59,7 +59,7 @@ def test_training_converges_as_with_an_uncompressed_downlink(
     feedback: str, memory: str
 ) -> None:
     strategy = Compressed(
-        FedAvg(), "identity()", feedback, downlink=DOWNLINK, memory=memory
+        FedAvg(), "identity()", feedback, downlink=DOWNLINK, memory=memory, seed=0
     )
     arrays, *_ = run(strategy, 12)
     expected = fedavg_by_hand(400, range(NUM_NODES))
@@ -101,7 +101,7 @@ def test_messages_are_unchanged_without_downlink_compression(
     models = []
     for messages, options in zip(seen, ({}, {"downlink": downlink}), strict=True):
         strategy = Compressed(
-            FedAvg(fraction_train=0.5), UPLINK, "ef(ahead=0)", **options
+            FedAvg(fraction_train=0.5), UPLINK, "ef(ahead=0)", seed=0, **options
         )
         grid = LoopbackGrid(quadratic_app(), NUM_NODES)
 
@@ -132,7 +132,7 @@ def test_unusable_downlink_settings_are_rejected(
 ) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     with pytest.raises(SettingError, match=reason):
-        train(Compressed(FedAvg(), **({"uplink": UPLINK} | options)), grid=grid)
+        train(Compressed(FedAvg(), seed=0, **({"uplink": UPLINK} | options)), grid=grid)
     assert not grid.events
 
 
@@ -144,7 +144,7 @@ def test_server_applies_updates_to_the_global_model(inner: type[Strategy]) -> No
     """The result is the same with and without downlink compression."""
     found = []
     for downlink in (None, DOWNLINK):
-        strategy = Compressed(inner(), "identity()", "plain", downlink=downlink)
+        strategy = Compressed(inner(), "identity()", "plain", downlink=downlink, seed=0)
         found.append(train(strategy, num_rounds=12).arrays)
     assert distance(*found) <= 0.05
 
@@ -153,7 +153,7 @@ def test_server_applies_updates_to_the_global_model(inner: type[Strategy]) -> No
 @pytest.mark.parametrize("dtype", [np.float16, np.float64])
 def test_downlink_supports_float16_and_float64(dtype: type[np.floating]) -> None:
     arrays = ArrayRecord({"w": Array(np.zeros(DIM, dtype))})
-    strategy = Compressed(FedAvg(), "identity()", downlink=DOWNLINK)
+    strategy = Compressed(FedAvg(), "identity()", downlink=DOWNLINK, seed=0)
     found, grid = run(strategy, 12, arrays=arrays)
     assert grid.count_uncompressed() == NUM_NODES
     assert found["w"].dtype == np.dtype(dtype).name

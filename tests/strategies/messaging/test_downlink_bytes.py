@@ -71,7 +71,7 @@ def test_delta_larger_than_the_model_is_replaced_by_the_model() -> None:
     text = "steps(identity(), at=4, then=ecsq(nmse=0.1))"
     strategy = compress(FedAvg(), text)
     _, grid = run(strategy, 6)
-    plain = Compressed(FedAvg(), UPLINK, "ef(ahead=0)")
+    plain = Compressed(FedAvg(), UPLINK, "ef(ahead=0)", seed=0)
     exact = RecordingGrid()
     train(plain, grid=exact, arrays=initial_arrays(buffers=True), num_rounds=6)
     given = [g["w"].tobytes() for g in exact.trained]

@@ -72,7 +72,10 @@ def test_power_iteration_retains_the_explained_variance(
     start = np.linalg.qr(normal(3, size=(SIZE, RANK)))[0]
     plain, compressed = (
         run(wrap(inner(fraction, 0.0)), step, start, variance, 16)
-        for wrap in (lambda s: s, lambda s: Compressed(s, "identity()", downlink=True))
+        for wrap in (
+            lambda s: s,
+            lambda s: Compressed(s, "identity()", downlink=True, seed=0),
+        )
     )
     assert np.mean(np.subtract(compressed, plain)[3:]) > -0.01
     assert min(np.subtract(compressed, plain)[3:]) > -0.02
@@ -95,7 +98,7 @@ def test_weights_of_very_different_scales_converge() -> None:
     def error(v: np.ndarray) -> float:
         return float(np.sum((v * sizes - optimum) ** 2) / np.sum(optimum**2))
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), downlink=True)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), downlink=True, seed=0)
     errors = run(strategy, step, np.zeros(size), error, 25)
     assert max(errors[3:]) < 0.05
 
@@ -135,7 +138,7 @@ def test_alternating_least_squares_converges(downlink: object, excess: float) ->
         run(wrap(FedAvg(fraction_evaluate=0.0)), step, start, error, 25)
         for wrap in (
             lambda s: s,
-            lambda s: Compressed(s, "identity()", downlink=downlink),
+            lambda s: Compressed(s, "identity()", downlink=downlink, seed=0),
         )
     )
     assert max(np.subtract(found, plain)) < 0.15

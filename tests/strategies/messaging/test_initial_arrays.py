@@ -71,7 +71,11 @@ class Federation:
         **options: object,
     ) -> tuple[Compressed, list[str]]:
         strategy = Compressed(
-            inner(fraction), "identity()", downlink="natural()", checkpoint=checkpoint
+            inner(fraction),
+            "identity()",
+            downlink="natural()",
+            checkpoint=checkpoint,
+            seed=0,
         )
         with logged() as lines:
             train(
@@ -183,7 +187,7 @@ def test_legacy_clients_may_share_a_model_that_they_train_in_place() -> None:
             str(i), lambda: CompressedClient(InPlace(i), name=i, initial_arrays=shared)
         )
 
-    strategy = Compressed(legacy.Counting())
+    strategy = Compressed(legacy.Counting(), seed=0)
     legacy.train(strategy, [connect(i) for i in range(3)], 1)
     assert strategy.counts == [(3, 0)]
     assert strategy.ledger.round(1)["bytes_down"] < 2000

@@ -50,7 +50,7 @@ def run(
         min_train_nodes=1,
         min_evaluate_nodes=0,
     )
-    strategy = Compressed(inner, UPLINK, "ef(ahead=0)", downlink=None)
+    strategy = Compressed(inner, UPLINK, "ef(ahead=0)", downlink=None, seed=0)
     arrays = initial_arrays(buffers=True)
     result = train(strategy, grid=grid, arrays=arrays, num_rounds=4, evaluate_fn=forget)
     return result, seen
@@ -106,7 +106,9 @@ def test_personal_models_are_cached_too(request: pytest.FixtureRequest) -> None:
 @pytest.mark.usefixtures("deployed")
 def test_the_cache_of_a_client_without_state_is_tried_at_growing_intervals() -> None:
     fleet = Fleet(2, outer_mods=[forget_state])
-    Compressed(FedAvg(), UPLINK, downlink=None).start(fleet, record_of(w=WEIGHTS), 16)
+    Compressed(FedAvg(), UPLINK, downlink=None, seed=0).start(
+        fleet, record_of(w=WEIGHTS), 16
+    )
     assert fleet.calls[0] == 32
     # In rounds 2, 3, 5, 8 and 12.
     assert sum(not sent.is_uncompressed for sent in fleet.broadcasts) == 5

@@ -83,11 +83,11 @@ def run(
 
 
 def with_downlink(inner: Strategy) -> Strategy:
-    return Compressed(inner, "identity()", downlink=True)
+    return Compressed(inner, "identity()", downlink=True, seed=0)
 
 
 def without_downlink(inner: Strategy) -> Strategy:
-    return Compressed(inner, "identity()")
+    return Compressed(inner, "identity()", seed=0)
 
 
 def repeat_old_model() -> Choose:

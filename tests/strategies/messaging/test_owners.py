@@ -212,9 +212,9 @@ def test_twins_do_not_end_a_resumed_run(tmp_path, monkeypatch):
     ]
     nodes.offline.clear()
     path, initial = tmp_path / "run.ckpt", record_of(w=WEIGHTS)
-    Compressed(FedAvg(), checkpoint=path).start(nodes, initial, 1)
+    Compressed(FedAvg(), checkpoint=path, seed=0).start(nodes, initial, 1)
     nodes.offline.add(OLD)
-    resumed = Compressed(FedAvg(), resume=path)
+    resumed = Compressed(FedAvg(), resume=path, seed=0)
     resumed.start(nodes, initial, 2)
     assert resumed.ledger.round(2)["num_replies"] == 2
 
@@ -236,6 +236,6 @@ def test_a_grid_that_chooses_nodes_turns_replays_off(kind, front_end):
     grid = kind(app_of(shrink), 4)
     if front_end == "wrapped":
         grid = ForwardingGrid(grid)
-    strategy = Compressed(FedBuff(2, 2) if front_end == "fedbuff" else FedAvg())
+    strategy = Compressed(FedBuff(2, 2) if front_end == "fedbuff" else FedAvg(), seed=0)
     strategy.start(grid, record_of(w=WEIGHTS), 1)
     assert downlink_of(strategy).replays == (kind is Logging)

@@ -134,7 +134,7 @@ def one_search() -> Iterator[None]:
 @pytest.mark.parametrize("kind", [FedAvg, Annealed])
 def test_messages_meet_the_size_target_on_average(kind: type[FedAvg]) -> None:
     """The tolerance is about what two or three rounds send."""
-    strategy = Compressed(inner(kind), UPLINK, downlink=None)
+    strategy = Compressed(inner(kind), UPLINK, downlink=None, seed=0)
     with one_search():
         found = run(strategy, [CompressionMod()], num_rounds=30)
     assert fraction_sent(strategy.ledger) == pytest.approx(0.02, rel=0.15)
@@ -157,7 +157,7 @@ def test_a_small_budget_excludes_the_headers() -> None:
     """The headers of a message are more than half of this budget."""
     target = fll.rng.stream(96).normal(1000).numpy()
     app = app_of(lambda x, _: {"w": x["w"] + 0.5 * (target - x["w"])}, n=lambda _: 10)
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(bytes=200)")
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(bytes=200)", seed=0)
     first = record_of(w=np.zeros(1000, np.float32))
     found = strategy.start(LoopbackGrid(app, 2), first, num_rounds=12).arrays
     assert np.linalg.norm(found["w"].numpy() - target) < 0.1 * np.linalg.norm(target)
@@ -171,7 +171,7 @@ def test_the_error_target_is_met() -> None:
     rounds. How long depends on the CPU's rounding.
     """
     uplink = "waterfill(ratio=0.02, nmse=exponential(0.001, 0.01, rounds=10))"
-    strategy = Compressed(inner(), uplink)
+    strategy = Compressed(inner(), uplink, seed=0)
     found = run(strategy, [CompressionMod()], num_rounds=28)
     errors = [r["nmse"] for r in strategy.ledger.rounds()]
     assert errors[0] < 0.001
@@ -184,13 +184,13 @@ def test_the_error_target_is_met() -> None:
 @pytest.mark.slow
 def test_a_budget_with_a_large_error_is_reported_once() -> None:
     with logged() as lines:
-        strategy = Compressed(inner(), "waterfill(bytes=200)")
+        strategy = Compressed(inner(), "waterfill(bytes=200)", seed=0)
         run(strategy, [CompressionMod()], num_rounds=2)
     (line,) = (line for line in lines if " defers " in line)
     assert strategy.ledger.rounds()[0]["nmse"] > 0.4
     assert "waterfill(bytes=200, nmse=0.2) sends more" in line
     with logged() as lines:
-        run(Compressed(inner()), [CompressionMod()], num_rounds=2)
+        run(Compressed(inner(), seed=0), [CompressionMod()], num_rounds=2)
     assert not any(" defers " in line for line in lines)
 
 
@@ -205,7 +205,7 @@ def test_older_and_current_clients_train_together(
         is_old = int(context.node_config["partition-id"]) % 2
         return (old if is_old else new)(message, context, call_next)
 
-    strategy = Compressed(inner(), "waterfill(ratio=0.02, nmse=0.1)")
+    strategy = Compressed(inner(), "waterfill(ratio=0.02, nmse=0.1)", seed=0)
     found = run(strategy, [either], num_rounds=16)
     assert distance(found, plain(FedAvg, 16)) < 0.2
     assert all(row["num_replies"] == NUM_NODES // 2 for row in strategy.ledger.rounds())
@@ -214,7 +214,7 @@ def test_older_and_current_clients_train_together(
 @pytest.mark.slow
 def test_a_checkpoint_holds_the_step(tmp_path: Path) -> None:
     def make() -> Compressed:
-        return Compressed(inner(), UPLINK, checkpoint=tmp_path / "c")
+        return Compressed(inner(), UPLINK, checkpoint=tmp_path / "c", seed=0)
 
     uninterrupted = run(make(), [CompressionMod()], num_rounds=3)
     grid = LoopbackGrid(app([CompressionMod()]), NUM_NODES)
@@ -230,7 +230,7 @@ def test_the_controller_counts_headers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         StepController, "record_reply", lambda self, *args: shares.append(args[2])
     )
-    strategy = Compressed(inner(), "waterfill(ratio=0.025)")
+    strategy = Compressed(inner(), "waterfill(ratio=0.025)", seed=0)
 
     def begin(round_: int, _: ArrayRecord) -> None:
         if round_ == 0:
@@ -252,7 +252,7 @@ def test_the_controller_counts_headers(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("first", [UPLINK, "topk(fraction=0.02)"])
 def test_a_schedule_may_have_other_compressors_too(first: str) -> None:
     then = "topk(fraction=0.02)" if first == UPLINK else UPLINK
-    strategy = Compressed(inner(), f"steps({first}, 3, {then})")
+    strategy = Compressed(inner(), f"steps({first}, 3, {then})", seed=0)
     run(strategy, [CompressionMod()], num_rounds=5)
     assert [row["num_replies"] for row in strategy.ledger.rounds()] == [6] * 5
     assert not any(row["dropped"] for row in strategy.ledger.rounds())
@@ -270,7 +270,7 @@ def test_tensors_of_two_scales_meet_the_size_target_together() -> None:
         **{name: 100 * rng.normal(size=SHAPE) for name in ("large", "small")}
     )
     strategy = Compressed(
-        FedAvg(fraction_evaluate=0.0), "waterfill(ratio=0.1, nmse=0.5)"
+        FedAvg(fraction_evaluate=0.0), "waterfill(ratio=0.1, nmse=0.5)", seed=0
     )
     train(strategy, grid=LoopbackGrid(app_of(step), 2), arrays=arrays, num_rounds=10)
     for row in strategy.ledger.rounds()[-3:]:

@@ -96,7 +96,7 @@ def test_a_gaussian_mixture_trains_like_plain_flower() -> None:
     plain = likelihoods(FedAvg(fraction_evaluate=0.0), compressed=False)
     RNG.bit_generator.state = np.random.default_rng(5).bit_generator.state
     with_compression = likelihoods(
-        Compressed(FedAvg(fraction_evaluate=0.0)), compressed=True
+        Compressed(FedAvg(fraction_evaluate=0.0), seed=0), compressed=True
     )
     assert plain[-1] > plain[0] + 1
     np.testing.assert_allclose(
@@ -131,7 +131,7 @@ def test_array_that_must_be_lossless_is_named(
 ) -> None:
     """The exact global model does not help, so the run rolls back one round."""
     strategy = Compressed(
-        make(fraction_evaluate=0.0), "*: topk(k=30)", downlink=downlink
+        make(fraction_evaluate=0.0), "*: topk(k=30)", downlink=downlink, seed=0
     )
     with logged() as lines:
         result = train(
@@ -161,7 +161,10 @@ def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) ->
         for end in ends:
             result = train(
                 Compressed(
-                    FedAvg(fraction_evaluate=0.0), "*: topk(k=30)", checkpoint=path
+                    FedAvg(fraction_evaluate=0.0),
+                    "*: topk(k=30)",
+                    checkpoint=path,
+                    seed=0,
                 ),
                 grid=grid,
                 arrays=record_of(q=np.eye(20, dtype=np.float32)),
@@ -194,7 +197,7 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
         return {"w": arrays["w"] + noise.normal(size=(50, 40)).astype(np.float32)}
 
     codec = "*: topk(k=30)"
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), codec, downlink=codec)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), codec, downlink=codec, seed=0)
     zeros = np.zeros((50, 40), np.float32)
     train(strategy, app_of(step), arrays=record_of(w=zeros), num_rounds=8)
     *_, last = rounds = strategy.ledger.rounds()
@@ -229,7 +232,9 @@ def test_clients_that_need_the_exact_global_model_lose_one_round(
     if wraps_grid:
         grid = wrapper = CompressedGrid(grid, "topk(k=30)", downlink=downlink)
     else:
-        strategy = wrapper = Compressed(strategy, "topk(k=30)", downlink=downlink)
+        strategy = wrapper = Compressed(
+            strategy, "topk(k=30)", downlink=downlink, seed=0
+        )
     zeros = np.zeros((50, 40), np.float32)
     with logged() as lines:
         train(strategy, grid=grid, arrays=record_of(w=zeros), num_rounds=7)
@@ -255,7 +260,7 @@ def train_through_outage(rounds, front_end, error=None, **settings):
     if front_end is CompressedGrid:
         grid = wrapper = CompressedGrid(grid, **settings)
     else:
-        strategy = wrapper = Compressed(strategy, **settings)
+        strategy = wrapper = Compressed(strategy, seed=0, **settings)
     arrays = record_of(w=noise.normal(size=(100, 80)).astype(np.float32))
     train(strategy, grid=grid, arrays=arrays, num_rounds=10)
     return wrapper.ledger
@@ -282,7 +287,7 @@ def test_silent_clients_do_not_end_a_run_that_has_worked(resumes, tmp_path) -> N
         grid.faults = ScriptedFaults({k: f for k, f in lost.items() if k[0] > 3})
     path = tmp_path / "run"
     for num_rounds in [1, 9] if resumes else [9]:
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0), checkpoint=path)
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), checkpoint=path, seed=0)
         resume = path if path.exists() else None
         train(strategy, grid=grid, num_rounds=num_rounds, resume=resume)
     replies = [row["num_replies"] for row in strategy.ledger.rounds()]
@@ -306,7 +311,7 @@ def test_compression_is_blamed_only_for_a_model_that_it_has_changed(model) -> No
         raise FileNotFoundError("no data")
 
     mod = CompressionMod(initial_arrays=[w] if model == "of the clients" else None)
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     with logged() as lines:
         train(strategy, app_of(step, [mod]), arrays=record_of(w=w), num_rounds=2)
     warnings = [line for line in lines if "compression had changed" in line]
@@ -319,7 +324,7 @@ def test_an_app_that_always_fails_triggers_no_recovery() -> None:
         raise RuntimeError("no data here")
 
     with logged() as lines, pytest.raises(ProtocolError, match="no data here"):
-        train(Compressed(FedAvg()), app_of(step), num_rounds=9)
+        train(Compressed(FedAvg(), seed=0), app_of(step), num_rounds=9)
     assert not any("failed on a model" in line for line in lines)
 
 
@@ -331,7 +336,9 @@ def test_failures_of_some_clients_trigger_no_recovery() -> None:
             raise FileNotFoundError("no data here")
         return {"w": arrays["w"] + 1}
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), "*: f16()", downlink=True)
+    strategy = Compressed(
+        FedAvg(fraction_evaluate=0.0), "*: f16()", downlink=True, seed=0
+    )
     with logged() as lines:
         arrays = record_of(w=np.zeros((50, 40), np.float32))
         result = train(strategy, app_of(step), num_nodes=8, arrays=arrays, num_rounds=3)
@@ -355,7 +362,7 @@ def test_arrays_compressed_only_on_the_downlink_are_named_first() -> None:
     def collect_warnings(exact: str) -> list[str]:
         downlink = "probs: topk(fraction=0.1); *: topk(fraction=0.1)"
         strategy = Compressed(
-            FedAvg(fraction_evaluate=0.0), downlink=downlink, exact=exact
+            FedAvg(fraction_evaluate=0.0), downlink=downlink, exact=exact, seed=0
         )
         values, probs = np.zeros((50, 40)), np.full(500, 0.002)
         arrays = record_of(values=np.float32(values), probs=np.float32(probs))

@@ -48,7 +48,9 @@ def test_a_client_without_state_takes_part_in_every_round(front_end):
             loop_grid = wrapper if front_end == "grid" else Polling(wrapper)
             FedAvg().start(loop_grid, initial, 4)
         else:
-            wrapper = Compressed(FedAvg() if front_end == "strategy" else FedBuff(3, 3))
+            wrapper = Compressed(
+                FedAvg() if front_end == "strategy" else FedBuff(3, 3), seed=0
+            )
             wrapper.start(fleet, initial, 4)
     assert fleet.calls == {0: 8, 1: 8, 2: 8}
     assert [row["num_replies"] for row in wrapper.ledger.rounds()] == [3] * 4
@@ -65,7 +67,7 @@ def test_a_legacy_client_without_state_takes_part_in_every_round(tmp_path):
         home = FileHome(tmp_path / "state")
         return CompressedClient(legacy.Quadratic(2), name=2, memory=home)
 
-    strategy = Compressed(legacy.Counting(accept_failures=False))
+    strategy = Compressed(legacy.Counting(accept_failures=False), seed=0)
     proxies = [*legacy.wrapped(count=2), legacy.LocalProxy("c2", create_client)]
     _, history = legacy.train(strategy, proxies, 3)
     assert strategy.counts == [(3, 0)] * 3
@@ -249,8 +251,10 @@ def test_failures_of_the_reference_folder_are_logged_once(tmp_path):
     (tmp_path / "run.references").write_text("a file, not a folder")
     fleet = Fleet()
     with logged() as lines:
-        Compressed(FedAvg(), checkpoint=path).start(fleet, record_of(w=WEIGHTS), 2)
-        Compressed(FedAvg(), resume=path).start(fleet, record_of(w=WEIGHTS), 3)
+        Compressed(FedAvg(), checkpoint=path, seed=0).start(
+            fleet, record_of(w=WEIGHTS), 2
+        )
+        Compressed(FedAvg(), resume=path, seed=0).start(fleet, record_of(w=WEIGHTS), 3)
     for verb in "write", "read":
         assert sum(f"cannot {verb} the clients' references" in x for x in lines) == 1
     assert fleet.calls == {0: 6, 1: 6, 2: 6}

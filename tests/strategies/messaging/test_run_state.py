@@ -35,7 +35,7 @@ def test_models_of_older_rounds_are_not_kept_for_lost_replies(
 
     faults = ScriptedFaults({(i, 0): Fault(reply=LOST) for i in range(2, 20)})
     grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=faults)
-    strategy = Compressed(FedAvg(), uplink)
+    strategy = Compressed(FedAvg(), uplink, seed=0)
     result = train(strategy, grid=grid, num_rounds=5, evaluate_fn=record_model)
     gc.collect()  # Flower's records form reference cycles
     held = {id(x.data) for x in gc.get_objects() if type(x) is Array}

@@ -40,7 +40,12 @@ def test_with_differential_privacy_no_message_depends_on_single_updates(is_priva
                 seen.append((sent, (request.relative_step, request.size_factor)))
 
         grid.on_request = record
-        train(Compressed(inner), grid=grid, arrays=record_of(w=START), num_rounds=3)
+        train(
+            Compressed(inner, seed=0),
+            grid=grid,
+            arrays=record_of(w=START),
+            num_rounds=3,
+        )
         return zip(*seen, strict=True)
 
     for one, other in zip(observe(0.01 * NOISE), observe(1e-4 * NOISE**3), strict=True):
@@ -48,7 +53,7 @@ def test_with_differential_privacy_no_message_depends_on_single_updates(is_priva
 
 
 def test_frozen_arrays_do_not_count_toward_the_size_of_an_update():
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     app = app_of(lambda x, _: x | {"w": x["w"] + 0.01 * NOISE})
     arrays = record_of(w=START, frozen=np.tile(CHANGE, 9))
     train(strategy, app, arrays=arrays, num_rounds=2)
@@ -61,7 +66,7 @@ def test_frozen_arrays_do_not_count_toward_the_size_of_an_update():
     [(0 * START, "auto", True), (CHANGE, "auto", False), (0 * START, "f16()", False)],
 )
 def test_control_variates_tighten_only_the_defaults(second, spec, expected):
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), spec, downlink=spec)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), spec, downlink=spec, seed=0)
     app = app_of(lambda arrays, _: {n: x + 0.01 * NOISE for n, x in arrays.items()})
     train(strategy, app, arrays=record_of(w=START, c=second), num_rounds=2)
     assert (str(run_state_of(strategy).uplink.codec) == VARIATES_UPLINK) == expected

@@ -67,7 +67,7 @@ def test_flowers_size_mods_report_the_right_sizes(
     inner = FedAvg(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=1)
     arrays = initial_arrays()
     with caplog.at_level("INFO", "flwr"):
-        strategy = Compressed(inner, uplink="topk(fraction=0.05) >> natural()")
+        strategy = Compressed(inner, uplink="topk(fraction=0.05) >> natural()", seed=0)
         train(strategy, grid=grid, arrays=arrays, num_rounds=1)
     lines = [r.getMessage() for r in caplog.records if "Total array" in r.getMessage()]
     *_, received, sent = sizes
@@ -91,7 +91,7 @@ def test_a_corrupted_reply_affects_only_its_sender(
 ) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     grid.on_reply = lambda message: corrupt(grid, message)
-    strategy = Compressed(FedAvg())
+    strategy = Compressed(FedAvg(), seed=0)
     with caplog.at_level("INFO", "flwr"):
         train(strategy, grid=grid, num_rounds=3)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [NUM_NODES - 1] * 3

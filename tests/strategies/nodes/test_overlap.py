@@ -66,7 +66,7 @@ def test_pipelining_does_not_change_the_results(
     seen = []
     grids = [LoopbackGrid(quadratic_app(), NUM_NODES), deployed(monkeypatch)]
     for grid in grids:
-        strategy = Compressed(inner(), **settings)
+        strategy = Compressed(inner(), seed=0, **settings)
         result = train(
             strategy,
             grid=grid,
@@ -84,7 +84,7 @@ def test_a_round_takes_one_round_trip(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grid = delay_replies(deployed(monkeypatch))
-    train(Compressed(FedAvg()), grid=grid, num_rounds=4)
+    train(Compressed(FedAvg(), seed=0), grid=grid, num_rounds=4)
     # Registration and the first evaluation, which tests for support, are not pipelined.
     assert 7 * SECONDS <= grid.now < 8 * SECONDS
 
@@ -99,7 +99,7 @@ def test_a_lost_reply_does_not_affect_other_messages(
     """The lost reply is either an evaluation or the training queued behind it."""
     grid = delay_replies(deployed(monkeypatch))
     grid.network.faults = ScriptedFaults({lost: Fault(reply=())})
-    strategy = Compressed(FedAvg(), downlink="*: natural()")
+    strategy = Compressed(FedAvg(), downlink="*: natural()", seed=0)
     result = train(strategy, grid=grid, num_rounds=4, timeout=3600.0)
     trained = [row["num_replies"] for row in strategy.ledger.rounds()]
     assert sum(trained) >= 4 * NUM_NODES - 1
@@ -116,7 +116,7 @@ def test_an_app_without_evaluation_trains_in_every_round(
     app.train()(lambda message, context: quadratic(message, context))
     grid = deployed(monkeypatch)
     grid.network.client_app = app
-    strategy = Compressed(FedAvg(), downlink="*: natural()")
+    strategy = Compressed(FedAvg(), downlink="*: natural()", seed=0)
     train(strategy, grid=grid, num_rounds=4)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [NUM_NODES] * 4
 
@@ -132,7 +132,7 @@ def test_a_client_that_has_lost_its_reference_model_misses_no_round(
         if server_round == 3:  # during its evaluation
             grid.network.forget(grid.network.node_ids[1])
 
-    strategy = Compressed(FedAvg(), downlink="*: natural()")
+    strategy = Compressed(FedAvg(), downlink="*: natural()", seed=0)
     train(strategy, grid=grid, num_rounds=7, evaluate_fn=forget)
     trained = [row["num_replies"] for row in strategy.ledger.rounds()]
     assert trained == [3] * 7
@@ -158,5 +158,5 @@ def test_evaluation_is_not_deferred_if_user_code_reads_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     grid = delay_replies(deployed(monkeypatch))
-    train(Compressed(inner()), grid=grid, num_rounds=4, **options)
+    train(Compressed(inner(), seed=0), grid=grid, num_rounds=4, **options)
     assert grid.now >= 9 * SECONDS

@@ -35,7 +35,7 @@ def check_evaluations(link: SuperLink, caplog, event: Callable[[], None]) -> Non
     """Check that all clients' metrics count, with an event in an overlapped round."""
     with caplog.at_level(INFO, "flwr"):
         train(
-            Compressed(FedAvg(), downlink="*: natural()"),
+            Compressed(FedAvg(), downlink="*: natural()", seed=0),
             grid=link.grid,
             num_rounds=3,
             timeout=TIMEOUT,
@@ -112,7 +112,7 @@ def test_fedbuff_keeps_the_update_of_a_node_that_then_leaves(link: SuperLink) ->
 
     strategy = FedBuff(3, 1, fraction_evaluate=0.0, min_available_nodes=1)
     result = train(
-        Compressed(strategy), grid=link.grid, num_rounds=3, evaluate_fn=evaluate
+        Compressed(strategy, seed=0), grid=link.grid, num_rounds=3, evaluate_fn=evaluate
     )
     metrics = result.train_metrics_clientapp.values()
     assert [row["staleness"] for row in metrics] == [0, 1, 2]

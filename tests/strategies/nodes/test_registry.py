@@ -337,7 +337,7 @@ def test_replies_are_attributed_to_the_addressee_of_the_request() -> None:
 def test_node_that_restarts_during_a_run_keeps_its_key() -> None:
     """The client loses its residual, which error feedback tolerates."""
     grid = grid_of(NUM_NODES)
-    strategy = Compressed(FedAvg(), "topk(fraction=0.5)")
+    strategy = Compressed(FedAvg(), "topk(fraction=0.5)", seed=0)
     old = grid.node_ids[2]
 
     class Restarting(LoopbackGrid):

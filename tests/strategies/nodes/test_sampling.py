@@ -65,7 +65,7 @@ def test_the_order_of_arrival_does_not_matter() -> None:
     for faults in (None, RandomFaults(seed=1), RandomFaults(seed=2)):
         grid = LoopbackGrid(quadratic_app(), NUM_NODES, faults=faults)
         arrays = ArrayRecord({"w": Array(np.zeros(DIM))})  # float64 exposes sum order
-        result = Compressed(FedAvg(), "identity()").start(grid, arrays)
+        result = Compressed(FedAvg(), "identity()", seed=0).start(grid, arrays)
         models.add(result.arrays["w"].data)
     assert len(models) == 1
 
@@ -88,7 +88,7 @@ def test_global_random_state_is_unchanged() -> None:
     random.seed(42)
     before = random.getstate()
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    Compressed(FedAvg(fraction_train=0.5), UPLINK).start(grid, initial_arrays())
+    Compressed(FedAvg(fraction_train=0.5), UPLINK, seed=0).start(grid, initial_arrays())
     assert random.getstate() == before
 
 
@@ -101,13 +101,15 @@ def test_the_global_random_state_is_restored_after_an_error() -> None:
     before = random.getstate()
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
     with pytest.raises(RuntimeError, match="no"):
-        Compressed(Failing(), UPLINK).start(grid, initial_arrays())
+        Compressed(Failing(), UPLINK, seed=0).start(grid, initial_arrays())
     assert random.getstate() == before
 
 
 @pytest.mark.slow
 def test_waiting_for_nodes_ends_with_an_error() -> None:
-    strategy = Compressed(FedAvg(min_available_nodes=5), UPLINK, node_timeout=0.6)
+    strategy = Compressed(
+        FedAvg(min_available_nodes=5), UPLINK, node_timeout=0.6, seed=0
+    )
     begin = time.monotonic()
     text = r"waited 1 s for enough nodes to connect, found 4; .*min_available_nodes"
     with pytest.raises(ProtocolError, match=text):
@@ -117,7 +119,9 @@ def test_waiting_for_nodes_ends_with_an_error() -> None:
 
 @pytest.mark.slow
 def test_waiting_ends_when_enough_nodes_have_connected() -> None:
-    strategy = Compressed(FedAvg(min_available_nodes=4), UPLINK, node_timeout=60.0)
+    strategy = Compressed(
+        FedAvg(min_available_nodes=4), UPLINK, node_timeout=60.0, seed=0
+    )
     grid = LoopbackGrid(quadratic_app(), 4)
     grid.offline.add(grid.node_ids[3])
     calls = iter(range(100))
@@ -145,7 +149,7 @@ def test_a_node_that_hangs_leaves_time_for_the_others() -> None:
             return super().send_and_receive(messages, **options)
 
     grid = RecordingGrid(quadratic_app(), 4)
-    strategy = Compressed(FedAvg(), UPLINK, node_timeout=100.0)
+    strategy = Compressed(FedAvg(), UPLINK, node_timeout=100.0, seed=0)
     train(strategy, grid=grid, num_rounds=1, timeout=300.0)
     assert timeouts == [25.0, 300.0, 300.0]
 
@@ -190,7 +194,7 @@ def test_strategy_may_use_a_custom_message_type() -> None:
     options = {"fraction_train": 0.5, "fraction_evaluate": 0.0}
     models, samples = set(), []
     for seed in (0, 1):
-        strategy = Compressed(NamedActionFedAvg(**options), UPLINK)
+        strategy = Compressed(NamedActionFedAvg(**options), UPLINK, seed=0)
         grid = LoopbackGrid(named_action_app([CompressionMod()]), NUM_NODES, seed=seed)
         models.add(strategy.start(grid, initial_arrays()).arrays["w"].data)
         samples.append(sampled(strategy))
@@ -200,7 +204,7 @@ def test_strategy_may_use_a_custom_message_type() -> None:
 
 
 def test_a_custom_message_type_without_the_mod_raises() -> None:
-    strategy = Compressed(NamedActionFedAvg(fraction_evaluate=0.0), UPLINK)
+    strategy = Compressed(NamedActionFedAvg(fraction_evaluate=0.0), UPLINK, seed=0)
     with pytest.raises(ProtocolError, match="none of 4 nodes registered"):
         train(strategy, named_action_app([]))
 
@@ -226,7 +230,9 @@ def test_draws_of_another_thread_during_registration_do_not_change_the_sample() 
 
     samples = []
     for kind in LoopbackGrid, StartingRay:
-        strategy = Compressed(FedAvg(fraction_train=0.25, fraction_evaluate=0.0))
+        strategy = Compressed(
+            FedAvg(fraction_train=0.25, fraction_evaluate=0.0), seed=0
+        )
         train(strategy, grid=kind(quadratic_app(), 12), num_rounds=1)
         samples.append(set(strategy.ledger.clients))
     assert samples[0] == samples[1]

@@ -113,7 +113,7 @@ def test_fedbuff_does_not_wait_for_a_node_that_is_busy_at_the_start(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grid = deployed(monkeypatch, {2: 1000.0})
-    strategy = Compressed(FedBuff(3, 2))
+    strategy = Compressed(FedBuff(3, 2), seed=0)
     train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert grid.now < 10.0
     assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
@@ -164,7 +164,7 @@ def test_run_does_not_end_while_a_node_downloads_a_second_message(
     if wrapped == "grid":
         train(strategy, grid=CompressedGrid(grid, downlink=downlink), num_rounds=6)
     else:
-        train(Compressed(strategy, downlink=downlink), grid=grid, num_rounds=6)
+        train(Compressed(strategy, downlink=downlink, seed=0), grid=grid, num_rounds=6)
     assert 40.0 <= grid.now < 42.0
 
 
@@ -201,7 +201,7 @@ def test_run_continues_without_a_dead_node(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grid = deployed(monkeypatch, {2: math.inf}, {2: (60.0, math.inf)})
-    strategy = Compressed(FedAvg(min_available_nodes=2))
+    strategy = Compressed(FedAvg(min_available_nodes=2), seed=0)
     train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [2] * 3
     assert grid.now < 100.0
@@ -213,7 +213,7 @@ def test_lost_reply_does_not_block_the_round(
     """The client is alive and answers a probe, which reveals the loss."""
     grid = deployed(monkeypatch)
     grid.network.faults = ScriptedFaults({(3, 1): Fault(reply=())})  # of round 2
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     with logged() as lines:
         train(strategy, grid=grid, num_rounds=4, timeout=3600.0)
     text = "round 2 continues without 1 of 3 clients: partition-1"
@@ -274,7 +274,7 @@ def test_compressed_fedbuff_detects_a_lost_reply(
     if wrapped == "grid":
         result = train(strategy, grid=CompressedGrid(grid), timeout=3600.0)
     else:
-        result = train(Compressed(strategy), grid=grid, timeout=3600.0)
+        result = train(Compressed(strategy, seed=0), grid=grid, timeout=3600.0)
     assert 2 in result.evaluate_metrics_clientapp
     assert 60.0 < grid.now < 90.0
 
@@ -327,7 +327,7 @@ def test_a_slow_client_is_waited_for(
             grid.answers[grid.network.node_ids[1]] = grid.now + 1000.0
 
     grid.network.on_request = slow
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     train(strategy, grid=grid, num_rounds=2, timeout=3600.0)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [3, 3]
 
@@ -348,7 +348,7 @@ def test_the_first_round_waits_for_connected_clients_for_a_limited_time(
 ) -> None:
     """A fast first registration must not shorten the time that the others have."""
     grid = deployed(monkeypatch, dict(enumerate(answers)))
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     train(strategy, grid=grid, num_rounds=1)
     assert strategy.ledger.round(1)["num_replies"] == num_replies
     assert grid.now == pytest.approx(start, abs=1.0)
@@ -364,7 +364,7 @@ def test_known_clients_train_while_a_new_one_starts(
         if server_round == 3:  # the client that joined after the first round answers
             grid.answers.clear()
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     train(strategy, grid=grid, num_rounds=5, evaluate_fn=count)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [2, 2, 2, 3, 3]
     assert grid.now < 125.0 + 20.0  # only one round waits for the silent client
@@ -377,7 +377,7 @@ def test_error_names_connected_nodes_that_do_not_reply(
     grid = deployed(monkeypatch, dict.fromkeys(range(NUM_NODES), math.inf))
     monkeypatch.setattr(sampling, "time", waiting.time)
     named = ", ".join(map(str, sorted(grid.network.node_ids)))
-    strategy = Compressed(FedAvg(), node_timeout=600.0)
+    strategy = Compressed(FedAvg(), node_timeout=600.0, seed=0)
     with pytest.raises(ProtocolError, match=f"0 have answered.* {named}.*logs"):
         train(strategy, grid=grid)
     assert grid.now < 700.0
@@ -396,7 +396,7 @@ def test_a_resumed_run_registers_only_restarted_nodes(
     grid.network.on_request = record
     path = tmp_path / "checkpoint"
     for num_rounds, resume in ((2, None), (4, path)):
-        strategy = Compressed(FedAvg(), checkpoint=path)
+        strategy = Compressed(FedAvg(), checkpoint=path, seed=0)
         train(strategy, grid=grid, num_rounds=num_rounds, resume=resume)
         grid.now = 100.0
     assert sorted(asked) == [0, 1, 2, 2]

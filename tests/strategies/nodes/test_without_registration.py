@@ -39,7 +39,7 @@ def record_registrations(network):
 def test_first_message_is_a_training_request(inner, deployed, monkeypatch):
     grid = deployed(monkeypatch)
     registrations = record_registrations(grid.network)
-    strategy = Compressed(inner(), "identity()", registration=False)
+    strategy = Compressed(inner(), "identity()", registration=False, seed=0)
     result = train(strategy, grid=grid, num_rounds=3)
     assert not registrations
     assert set(strategy.ledger.clients) == keys_of(grid)
@@ -50,7 +50,7 @@ def test_first_message_is_a_training_request(inner, deployed, monkeypatch):
 def test_fedbuff_trains_without_registration(deployed, monkeypatch):
     grid = deployed(monkeypatch)
     registrations = record_registrations(grid.network)
-    strategy = Compressed(FedBuff(3, 2), registration=False)
+    strategy = Compressed(FedBuff(3, 2), registration=False, seed=0)
     train(strategy, grid=grid, num_rounds=3)
     assert not registrations
     assert set(strategy.ledger.clients) == keys_of(grid)
@@ -90,7 +90,7 @@ def test_a_client_that_joins_trains_in_the_next_round(deployed, monkeypatch):
     def advance_clock(server_round, arrays):
         grid.now = 20.0 * server_round
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), registration=False)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), registration=False, seed=0)
     train(strategy, grid=grid, num_rounds=4, evaluate_fn=advance_clock)
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [2, 2, 3, 3]
 
@@ -104,7 +104,9 @@ def test_aggregated_state_survives_restarts_that_keep_the_node_id(
         grid, path = deployed(monkeypatch, away={2: (50.0, 60.0)}), tmp_path / name
         for num_rounds in stops:
             settings = {"checkpoint": path, "registration": False}
-            strategy = Compressed(FedAvg(), "topk(fraction=0.2)", "ef21", **settings)
+            strategy = Compressed(
+                FedAvg(), "topk(fraction=0.2)", "ef21", seed=0, **settings
+            )
             resume = path if path.exists() else None
             result = train(strategy, grid=grid, num_rounds=num_rounds, resume=resume)
             grid.now = 100.0
@@ -116,14 +118,14 @@ def test_requirement_for_the_mod_is_logged_once(deployed, monkeypatch, caplog):
     grid = deployed(monkeypatch)
     grid.network = LoopbackGrid(quadratic_app(mods=[]), NUM_NODES)
     with pytest.raises(ProtocolError, match="without a usable"):
-        train(Compressed(FedAvg(), registration=False), grid=grid, num_rounds=5)
+        train(Compressed(FedAvg(), registration=False, seed=0), grid=grid, num_rounds=5)
     text = "3 nodes participate without registration; each needs CompressionMod()"
     assert caplog.text.count(text) == 1
 
 
 def test_simulated_clients_still_register():
     """Their node IDs change in each run, and registration costs them no time."""
-    strategy = Compressed(FedAvg(), registration=False)
+    strategy = Compressed(FedAvg(), registration=False, seed=0)
     train(strategy, num_nodes=2)
     assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
 

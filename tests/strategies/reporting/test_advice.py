@@ -50,7 +50,7 @@ def test_a_released_grid_logs_one_summary(log):
 @pytest.mark.slow
 @pytest.mark.parametrize("fraction", [0.0, 1.0])
 def test_a_legacy_run_logs_one_summary(log, fraction):
-    strategy = Compressed(legacy.fedavg(fraction_evaluate=fraction))
+    strategy = Compressed(legacy.fedavg(fraction_evaluate=fraction), seed=0)
     legacy.train(strategy, legacy.wrapped(), 3)
     assert log("overall compression") == [f"Compressed: {strategy.ledger.summary()}"]
 
@@ -58,7 +58,7 @@ def test_a_legacy_run_logs_one_summary(log, fraction):
 @pytest.mark.slow
 def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     for settings in {}, {"initial_arrays": START}:
-        strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
         train(strategy, grid=create_grid(**settings), arrays=START, num_rounds=3)
     (advice,) = log("CompressionMod(initial_arrays=")
     predicted = float(re.search(r"about (\d+)x", advice)[1])
@@ -70,7 +70,7 @@ def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
 
 @pytest.mark.slow
 def test_only_the_first_message_of_each_client_counts_as_the_initial_model():
-    strategy = Compressed(FedAvg(fraction_train=0.4, fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_train=0.4, fraction_evaluate=0.0), seed=0)
     train(strategy, grid=create_grid(5), arrays=START, num_rounds=4)
     (row,) = (r for r in strategy.ledger.arrays() if r["reason"] == "initial")
     size = START[row["array"]].numpy().nbytes
@@ -87,7 +87,7 @@ def test_legacy_metrics_configs_and_properties_count_as_at_the_transport(log):
 
     proxies = legacy.wrapped(Meta)
     inner = legacy.fedavg(on_evaluate_config_fn=lambda _: {"teacher": "é" * 20_000})
-    legacy.train(strategy := Compressed(inner), proxies, 2)
+    legacy.train(strategy := Compressed(inner, seed=0), proxies, 2)
     legacy.ask_properties(proxies[0])
     for direction in "up", "down":
         sent, _ = strategy.ledger.count_traffic(direction)
@@ -125,7 +125,7 @@ def list_explanations(ledger, reason):
 
 
 def test_a_single_round_is_not_blamed_on_failed_clients(log):
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     train(strategy, grid=create_grid(), arrays=START, num_rounds=1)
     expected = Cause.SINGLE_ROUND.message
     assert list_explanations(strategy.ledger, "fallback") == {expected}
@@ -138,7 +138,7 @@ def test_a_failure_of_all_clients_is_named():
             assert legacy.distance(parameters, legacy.initial_model()) == 0.0
             return super().fit(parameters, config)
 
-    strategy = Compressed(legacy.fedavg(fraction_evaluate=0.0))
+    strategy = Compressed(legacy.fedavg(fraction_evaluate=0.0), seed=0)
     legacy.train(strategy, legacy.wrapped(Strict), 2)
     found = list_explanations(strategy.ledger, "fallback")
     assert found == {Cause.CLIENTS_FAILED.message}
@@ -159,6 +159,6 @@ class Unprompted(legacy.Quadratic):
     ],
 )
 def test_an_uncompressed_legacy_result_has_one_cause(connect, options, cause):
-    strategy = Compressed(legacy.fedavg(**options), downlink=None)
+    strategy = Compressed(legacy.fedavg(**options), downlink=None, seed=0)
     legacy.train(strategy, connect(Unprompted), 2)
     assert list_explanations(strategy.ledger, cause.reason) == {cause.message}

@@ -46,7 +46,7 @@ def test_documented_tests_pass(tmp_path: Path) -> None:
 
 
 def test_grid_metrics_match_the_strategys_aggregates(federation: Federation) -> None:
-    for strategy in (FedAvg(), Compressed(FedAvg())):
+    for strategy in (FedAvg(), Compressed(FedAvg(), seed=0)):
         grid = federation(quadratic_app(), 4)
         result = strategy.start(grid, initial_arrays(), num_rounds=2)
         expected = [m["error"] for m in result.evaluate_metrics_clientapp.values()]

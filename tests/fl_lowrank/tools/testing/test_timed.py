@@ -98,7 +98,7 @@ def test_unregistered_client_does_not_block_the_others(
     faults = ScriptedFaults({(1, 3): lost})
     app = app_of(lambda arrays, partition: {"w": 0.9 * arrays["w"]})
     grid = federation(app, 6, seconds=10.0, faults=faults)
-    strategy = Compressed(FedBuff(3, 3, fraction_evaluate=0.0))
+    strategy = Compressed(FedBuff(3, 3, fraction_evaluate=0.0), seed=0)
     train(strategy, grid=grid, arrays=record_of(w=np.ones(9, np.float32)), num_rounds=4)
     registering = 5.0
     assert grid.now == pytest.approx(registering + 4 * 10.0)
@@ -120,7 +120,7 @@ def test_fedbuff_and_compression_save_time_with_stragglers_and_slow_links(
 
     synchronous = hours(FedAvg(fraction_evaluate=0.0))
     plain = hours(FedBuff(12, 12, fraction_evaluate=0.0))
-    compressed = hours(Compressed(FedBuff(12, 12, fraction_evaluate=0.0)))
+    compressed = hours(Compressed(FedBuff(12, 12, fraction_evaluate=0.0), seed=0))
     assert plain < 0.5 * synchronous
     assert compressed < 0.7 * plain
 

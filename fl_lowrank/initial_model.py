@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import RLock
@@ -24,20 +25,23 @@ def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> Mod
     """Call a model's constructor on the CPU under a fixed seed, and return the model.
 
     If the server and the clients all build their initial model this way, clients need
-    not download it. They pass ``initial_arrays=lambda: build_initial_model(Net)``, and
-    train a model of their own, since some layers, such as Keras's dropout, draw their
-    seeds in the constructor.
+    not download it. Clients pass
+    ``initial_arrays=lambda: build_initial_model(Net, seed=0)``, and train a model of
+    their own, since some layers, such as Keras's dropout, draw their seeds in the
+    constructor.
 
     The global generators of Python, NumPy and PyTorch's CPU are seeded for the call and
     then restored, so clients still differ in their shuffling, dropout and privacy
-    noise. Other threads must not draw from these generators meanwhile.
+    noise. Other threads must not draw from these generators meanwhile. With Keras,
+    import it before the call, and not within the constructor.
 
     Parameters
     ----------
     constructor : callable
         Builds or loads the model, and takes no arguments.
     seed : int
-        Selects the random weights. The server and all clients need the same one.
+        Selects the random weights. The server and all clients need the same one. A
+        sweep over seeds must vary it, or every run has the same initial model.
 
     Examples
     --------
@@ -49,15 +53,28 @@ def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> Mod
         msg = (
             "build_initial_model: expected a class or a function that builds the "
             f"model, found an instance of {type(constructor).__name__}; write for "
-            "example build_initial_model(Net), or build_initial_model(lambda: Net(10))"
+            "example build_initial_model(Net, seed=0), or "
+            "build_initial_model(lambda: Net(10), seed=0)"
         )
         raise SettingError(msg)
     with LOADING, restore_generators(), torch.device("cpu"):
+        _create_keras_generator()
         random.seed(seed)
         _numpy_random.seed(seed)
         # torch.manual_seed would also seed the GPUs, even those initialized later.
         torch.default_generator.manual_seed(seed)
         return constructor()
+
+
+def _create_keras_generator() -> None:
+    """Let Keras 3 create its global generator, if the app has imported Keras.
+
+    Keras seeds that generator from Python's ``random`` at the first draw. If a
+    constructor made that draw, all clients would have the same noise from then on.
+    """
+    keras_random = getattr(sys.modules.get("keras"), "random", None)
+    if keras_random is not None:
+        keras_random.uniform(())
 
 
 @contextmanager

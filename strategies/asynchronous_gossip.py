@@ -145,5 +145,5 @@ class AsynchronousGossip(Decentralised):
     ) -> tuple[None, MetricRecord]:
         """Average the models of both endpoints."""
         _, metrics = super().aggregate_train(server_round, replies)
-        metrics["time"] = self._time
+        metrics.setdefault("time", self._time)
         return None, metrics

@@ -181,9 +181,10 @@ class Compressed(Strategy):
         Flower. Ray draws from that generator too, so only an explicit seed repeats a
         simulation on Ray. A resumed run keeps the seed that it has drawn.
     node_timeout : float
-        Seconds to wait for enough nodes before the run ends with an error. In the
-        legacy API, seconds to wait for a client's registration, unless the app's
-        ``round_timeout`` is shorter.
+        Seconds to wait for enough nodes before the run ends with an error. With the
+        default value, a run that has had a usable reply only warns at this interval,
+        and keeps waiting. In the legacy API, seconds to wait for a client's
+        registration, unless the app's ``round_timeout`` is shorter.
     checkpoint : str or Path, optional
         A file that is replaced after every round, and from which a run can resume. It
         takes up to about twice the model's size, plus the inner strategy's arrays. An
@@ -404,16 +405,16 @@ class Compressed(Strategy):
         """Run the federated training; see ``flwr.serverapp.strategy.Strategy.start``.
 
         Each call starts a new run with zero residuals and an empty ledger, unless it
-        resumes a run. The training metrics of each round also include its byte counts;
-        see `Ledger.round`.
+        resumes a run. The training metrics of each round also include its byte counts,
+        except under a key that the app reports itself; see `Ledger.round`.
 
         Parameters
         ----------
         grid : Grid
             The Grid that the ServerApp receives.
         initial_arrays : ArrayRecord
-            The initial global model. When a run resumes, only its names, shapes and
-            dtypes are used.
+            The initial global model. When a run resumes after a finished round, only
+            its names, shapes and dtypes are used.
         num_rounds : int
             The total number of rounds, including those before a restart.
         timeout : float, optional
@@ -455,13 +456,13 @@ class Compressed(Strategy):
             metrics_only=traits.ignores_evaluation_arrays(self.inner)
         )
         settings.resume = values.parse_path(resume) or settings.resume
-        is_new = settings.resume is None and not self._is_called_in_loop(initial_arrays)
+        is_loop = settings.resume is None and self._is_called_in_loop(initial_arrays)
         overlaps = self._can_overlap_evaluation(grid, should_stop)
         run = Run(
             settings,
             self.inner,
             overlaps=overlaps,
-            is_single_round=is_new and num_rounds == 1,
+            is_single_round=num_rounds == 1 and not is_loop,
             samples_freely=self._samples_freely(grid),
         )
         if overlaps and timeout is not None:
@@ -470,6 +471,7 @@ class Compressed(Strategy):
             run.set_timeout(timeout)
         run.choose_sampling_seed()  # before the app's callbacks can draw or seed
         run.progress = run.begin(initial_arrays, grid)
+        run.state.recovery.num_rounds = num_rounds
         self._current_run = run
         self._patience = Patience()
 
@@ -591,8 +593,9 @@ class Compressed(Strategy):
         if isinstance(result, Result):  # the app's start() may return anything
             grid.save(result.arrays)
         if isinstance(self.inner, FedBuff):
+            progress = grid._run.progress
             for version, metrics in result.train_metrics_clientapp.items():
-                metrics.update(grid.ledger.round(version))
+                metrics.update(progress.omit_app_keys(grid.ledger.round(version)))
         grid._run.state.log_summary()
         return result
 
@@ -676,7 +679,8 @@ class Compressed(Strategy):
             with device_of_app():
                 arrays, metrics = self.inner.aggregate_train(server_round, replies)
         if metrics is not None:
-            totals = run.state.ledger.round(server_round)
+            run.progress.record_app_keys(metrics)
+            totals = run.progress.omit_app_keys(run.state.ledger.round(server_round))
             metrics = MetricRecord(dict(metrics.items()) | totals)
         return arrays, metrics
 
@@ -761,6 +765,7 @@ class Compressed(Strategy):
             run.state.feedback_state.run_id,
             settings.node_timeout,
             run.outbox.requests.timeout,
+            run.outlasts_missing_nodes,
         )
         rng = run.derive_sampling_stream(purpose, round_)
         messages = ordered.configure_messages(configure, rng)

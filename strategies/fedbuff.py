@@ -216,7 +216,7 @@ class FedBuff(FedAvg):
         arrays = self._new_version()
         contents = [RecordDict(dict(records)) for records in self.metrics]
         metrics = self.train_metrics_aggr_fn(contents, self.weighted_by_key)
-        metrics["staleness"] = sum(self.ages) / len(self.ages)
+        metrics.setdefault("staleness", sum(self.ages) / len(self.ages))
         self.version = Version(server_round + 1, arrays)
         self._empty_buffer()
         return arrays, metrics

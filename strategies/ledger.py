@@ -615,12 +615,16 @@ class Ledger:
         return text
 
 
-def select_logged_metrics(metrics: Mapping[str, Any]) -> MetricRecord:
+def select_logged_metrics(
+    metrics: Mapping[str, Any], app_keys: Iterable[str] = ()
+) -> MetricRecord:
     """Select the metrics of a round to log: the app's own, and the uplink bytes.
 
-    All metrics remain available in the result and in `Ledger.rounds`.
+    ``app_keys`` are those of `METRIC_KEYS` that hold values of the app. All metrics
+    remain available in the result and in `Ledger.rounds`.
     """
-    return MetricRecord({k: v for k, v in metrics.items() if k not in _UNLOGGED_KEYS})
+    omitted = METRIC_KEYS.difference(_LOGGED_KEYS, app_keys)
+    return MetricRecord({k: v for k, v in metrics.items() if k not in omitted})
 
 
 def format_size(size: int) -> str:
@@ -651,10 +655,8 @@ def _format_ratio(size: int, dense: int) -> str:
     return f"{ratio:.2f}x"
 
 
-#: Keys of `Ledger.round` that are omitted from the log.
-_UNLOGGED_KEYS = frozenset(
+#: All keys of `Ledger.round`, and those that the log shows.
+METRIC_KEYS = frozenset(
     Ledger(moments={0: dict.fromkeys(_MOMENTS, 0)}, errors={0: (0.0, 1)}).round(0)
-) - {
-    "bytes_up",
-    "bytes_up_dense",
-}
+)
+_LOGGED_KEYS = ("bytes_up", "bytes_up_dense")

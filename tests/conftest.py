@@ -10,6 +10,7 @@ import atexit
 import gc
 import logging
 import os
+import random
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -134,6 +135,12 @@ def _one_thread() -> None:
     import torch
 
     torch.set_num_threads(1)
+
+
+@pytest.fixture(autouse=True)
+def _seed_python() -> None:
+    """Repeat the samples of plain Flower, and of examples that pass no ``seed``."""
+    random.seed(0)
 
 
 @pytest.fixture(scope="session")

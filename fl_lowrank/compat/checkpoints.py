@@ -31,7 +31,8 @@ _FEEDBACK_STATE = {
     "weighted": True,  # before 0.6, residuals were multiplied by numbers of examples
     "trials": {"first": "unknown", "advanced": ()},  # no model has this digest
 }
-_PROGRESS = {"first": (), "evaluated": True}
+_RECOVERY = {"helped": False, "pause": 0, "successes": 0}
+_PROGRESS = {"first": (), "evaluated": True, "app_keys": ()}
 #: A ledger has either its entries, as in early releases, or their totals.
 LEDGER_DEFAULTS = {
     "entries": np.empty(0),
@@ -57,6 +58,8 @@ def upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
     state = _RUN | state | {"book": _FEEDBACK_STATE | state["book"]}
     if state["downlink"] is not None:
         state["downlink"] = upgrade_downlink_state(state["downlink"])
+    if state["recovery"] is not None:
+        state["recovery"] = _RECOVERY | state["recovery"]
     if (moments := state["moments"]) is not None:
         # Up to release 0.3, clients kept residuals of moments.
         memories = _FEEDBACK_STATE | moments["memories"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import NamedTuple
 
 from torch import Tensor
@@ -24,11 +24,14 @@ from .target import Target
 #: Of its ``get_parameters``, a client offers no smaller array, which may have so few
 #: possible values that its fingerprint reveals it.
 MIN_OFFERED_BYTES = 1024
+#: A smaller share of the model's bytes, such as a random head, is not worth a warning.
+_NOTABLE_SHARE = 0.1
 _DIFFERS = (
     "Compressed: %s has different initial arrays from the server. %s of %s differ, "
     "such as %r, and are sent: %.3g MB. To avoid this, initial_arrays must "
     "have the same dtypes and values as the server's model; build random arrays with "
-    "fl_lowrank.build_initial_model. This is logged for the first such client only"
+    "fl_lowrank.build_initial_model and one seed. This is logged for the first such "
+    "client only"
 )
 
 
@@ -69,8 +72,8 @@ class InitialModel:
         Like ``arrays`` without the names, as clients from release 0.8 on report them.
     digest : str, optional
         See `Target`; None until a model has been sent.
-    has_logged : bool
-        Whether the log has named a client with other arrays.
+    has_logged, has_mentioned : bool
+        Whether the log has named a client with other arrays: in a warning, and at all.
     """
 
     arrays: Mapping[str, int] = field(default_factory=dict)
@@ -78,6 +81,7 @@ class InitialModel:
     contents: Mapping[str, int] = field(default_factory=dict)
     digest: str | None = None
     has_logged: bool = False
+    has_mentioned: bool = False
 
     def register_model(self, target: Target, own: Collection[Collection[int]]) -> bool:
         """Note a model that is sent; return whether to store it as `reference` now.
@@ -119,11 +123,13 @@ class InitialModel:
                 for name in other
                 if target.count_bytes([name]) >= MIN_OFFERED_BYTES
             )
-        if other:
-            self.has_logged = True
-            size = target.count_bytes(other) / 1e6
-            details = len(other), len(self.arrays), min(other), size
-            log(WARNING, _DIFFERS, client, *details)
+        size = target.count_bytes(other)
+        is_notable = size >= _NOTABLE_SHARE * target.num_bytes
+        if other and (is_notable or not self.has_mentioned):
+            self.has_logged = is_notable
+            self.has_mentioned = True
+            details = len(other), len(self.arrays), min(other), size / 1e6
+            log(WARNING if is_notable else INFO, _DIFFERS, client, *details)
 
     def _is_comparable(self, own: Collection[int], target: Target) -> bool:
         if not own or self.arrays.keys() != target.lossy.keys():

@@ -423,7 +423,7 @@ class Inbox:
             answer.update = answer.exact = {}
             last = answer
         if last is not None:
-            run_state.recovery.record_success(None, last.lossy_names)
+            run_state.recovery.record_success(round_, None, last.lossy_names)
         if staged:  # in one call, because each call lists all clients' files
             run_state.feedback_state.apply_updates(staged, round_)
         if any(is_compressed(message) for _, message in matched):

@@ -13,7 +13,7 @@ from fl_lowrank.research.consensus import Relay
 
 from ..ledger import Ledger
 from ..running.loop import TrainingProgress
-from .files import read_checkpoint, read_progress, write_checkpoint
+from .files import read_for_resume, read_progress, write_checkpoint
 
 
 def save_relay(
@@ -50,13 +50,13 @@ def save_relay(
 
 def resume_relay(
     who: str, path: Path, relay: Relay, initial: ArrayRecord
-) -> tuple[Ledger, TrainingProgress, Mapping[str, Any]]:
+) -> tuple[Ledger, TrainingProgress, Mapping[str, Any]] | None:
     """Restore the relay's state from a checkpoint.
 
     Returns
     -------
     tuple of Ledger, TrainingProgress and Mapping
-        The other values that were passed to `save_relay`.
+        The other values that were passed to `save_relay`; None if no round has ended.
 
     Raises
     ------
@@ -65,7 +65,9 @@ def resume_relay(
     SettingError
         If the checkpoint belongs to a different model, graph or strategy.
     """
-    state = read_checkpoint(who, path, "room")
+    state = read_for_resume(who, path, "room")
+    if state is None:
+        return None
     progress = read_progress(who, path, state, initial)
     if state["strategy"] != who:
         msg = (

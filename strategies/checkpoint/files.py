@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from logging import WARNING
+from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
@@ -113,6 +113,22 @@ def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
         )
         raise SettingError(msg)
     return upgrade_checkpoint(state)
+
+
+def read_for_resume(who: str, path: Path, part: str) -> dict[str, Any] | None:
+    """Read a checkpoint as `read_checkpoint` does, and log where the run continues.
+
+    Return None if the checkpoint has no finished round. Such a file holds only the
+    initial model of a failed attempt, which must not replace that of the new run.
+    """
+    state = read_checkpoint(who, path, part)
+    round_ = state["progress"]["round"]
+    if round_ == 0:
+        text = "%s: the checkpoint %s is from round 0, so a new run starts"
+        log(INFO, text, who, path)
+        return None
+    log(INFO, "%s: resuming from the checkpoint %s, after round %s", who, path, round_)
+    return state
 
 
 def read_progress(

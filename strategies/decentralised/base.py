@@ -280,10 +280,11 @@ class Decentralised(Clocked):
         self._patience = self._new_patience()
         progress = TrainingProgress(initial_arrays)
         path = values.parse_path(resume)
+        resumed = None
         if path is not None:
-            exchange.ledger, progress, clock = resume_relay(
-                self.name, path, relay, initial_arrays
-            )
+            resumed = resume_relay(self.name, path, relay, initial_arrays)
+        if resumed is not None:
+            exchange.ledger, progress, clock = resumed
             self.restore_clock(clock)
         is_saved = self.checkpoint is not None or path is not None
         remove_with(relay.run_id, unwrap_grid(grid), None if is_saved else relay)
@@ -301,7 +302,7 @@ class Decentralised(Clocked):
 
         self.summary()
         save()  # so that no request ID is reused after a restart
-        if path is None:  # a resumed run continues with whichever nodes are connected
+        if resumed is None:  # a resumed run continues with the nodes that are connected
             exchange.wait_for_all(grid)
         plan = RunArguments(
             with_coalescing(grid, exchange.registry),
@@ -408,8 +409,10 @@ class Decentralised(Clocked):
         )
         # Skip nodes that only mixed.
         trained = [numbers for numbers in found if numbers]
-        metrics = MetricRecord({**average_metrics(trained), **relay.edges.totals()})
-        metrics["num_replies"], metrics["num_mixed"] = len(found), len(mixed)
+        metrics = MetricRecord({**average_metrics(trained)})
+        counts = {"num_replies": len(found), "num_mixed": len(mixed)}
+        for key, value in (relay.edges.totals() | counts).items():
+            metrics.setdefault(key, value)  # the app's metrics take precedence
         return None, metrics
 
     def configure_evaluate(

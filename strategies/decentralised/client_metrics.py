@@ -37,8 +37,9 @@ def summarize_metrics(found: Iterable[Mapping[str, float]]) -> MetricRecord:
         record[key] = mean
         # Use hypot, because squaring arbitrary client values could overflow.
         norm = math.hypot(*(value - mean for value in given))
-        record[f"{key}_deviation"] = norm / math.sqrt(len(given))
-        record[f"{key}_agents"] = [math.nan if v is None else v for v in values]
+        record.setdefault(f"{key}_deviation", norm / math.sqrt(len(given)))
+        by_node = [math.nan if v is None else v for v in values]
+        record.setdefault(f"{key}_agents", by_node)
     return record
 
 

@@ -49,9 +49,8 @@ class Evaluation:
         vertices = sorted(self.models)
         record = summarize_metrics(self._numbers[vertex] for vertex in vertices)
         models = [self.models[vertex] for vertex in vertices]
-        record["num_nodes"] = len(vertices)
         distance = consensus_distance(relay.rows, models, self.mean())
-        record["consensus_distance"] = distance
-        for key, value in relay.edges.totals().items():
-            record[key] = value
+        added = {"num_nodes": len(vertices), "consensus_distance": distance}
+        for key, value in (added | relay.edges.totals()).items():
+            record.setdefault(key, value)  # the app's metrics take precedence
         return record

@@ -8,6 +8,7 @@ succeeds, the others are assumed to fail for reasons of their own.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -50,6 +51,10 @@ _RESUMED = (
 _NAME_ARRAYS = (
     "If an array must be lossless, such as a covariance matrix, list it in exact=[...]."
 )
+#: After this many good rounds with compression, the next pause is one round again.
+_GOOD_ROUNDS = 10
+#: A failed try takes up to three rounds, the last of which restores a valid model.
+_CLOSING_ROUNDS = 3
 #: Errors that are not caused by the app's handling of the model.
 _NOT_OF_TRAINING = (
     ErrorCode.MOD_FAILED_PRECONDITION,
@@ -74,9 +79,10 @@ class Recovery:
     on that too, compressed updates have harmed the global model itself: the run returns
     to the last model that clients could train, and sends updates uncompressed.
 
-    If clients have trained the result of compressed updates before, the failure may be
-    transient, and the fallback lasts for one round. Otherwise it is permanent, unless
-    clients fail at the last stage too, as they do in an outage.
+    If compression has never worked in the run, the fallback is permanent, unless
+    clients fail at the last stage too, as they do in an outage. Otherwise the failure
+    may be transient, and compression gets another try after a pause. The pause starts
+    at one round, and doubles with each failed try.
 
     Attributes
     ----------
@@ -91,6 +97,8 @@ class Recovery:
         Arrays whose last updates were lossy.
     cause : Cause
         Why compression is turned off, while it is.
+    num_rounds : float
+        The length of the run; infinite if it is unknown.
     """
 
     uncompressed: bool = False
@@ -98,10 +106,15 @@ class Recovery:
     last_good_model: Callable[[], ArrayRecord] | None = None
     lossy: Sequence[str] = ()
     cause: Cause = Cause.CLIENTS_FAILED
+    num_rounds: float = math.inf
     _permanent: Fallback = Fallback.NONE
     _has_worked: bool = False
     _has_given_up: bool = False
     _is_large: bool = False
+    _has_rollback_helped: bool = False
+    _pause: int = 0  # its length in rounds; 0 before the first, and after a reset
+    _num_successes: int = 0  # rounds with updates since the fallback last changed
+    _last_success: int = -1  # a loop may report several successes in one round
 
     def state_dict(self, exact: Sequence[str]) -> dict[str, Any]:
         """Return the state for a checkpoint of a run with these ``exact`` patterns.
@@ -120,6 +133,9 @@ class Recovery:
             "permanent": int(self._permanent),
             "worked": self._has_worked,
             "given_up": self._has_given_up,
+            "helped": self._has_rollback_helped,
+            "pause": self._pause,
+            "successes": self._num_successes,
             "lossy": list(self.lossy),
             "model": model,
         }
@@ -137,8 +153,12 @@ class Recovery:
         self._permanent = Fallback(plain["permanent"])
         self._has_worked = plain["worked"]
         self._has_given_up = plain["given_up"]
+        self._has_rollback_helped = plain["helped"]
+        self._pause = plain["pause"]
+        self._num_successes = plain["successes"]
         if self._permanent is not Fallback.NONE:
-            what = "compression" if self.uncompressed else "downlink compression"
+            is_off = self._permanent is Fallback.UNCOMPRESSED
+            what = "compression" if is_off else "downlink compression"
             log(WARNING, _RESUMED, who, what)
 
     @property
@@ -154,19 +174,38 @@ class Recovery:
         self.uncompressed = fallback >= Fallback.UNCOMPRESSED
         self.exact_model = fallback >= Fallback.EXACT_MODEL
 
-    def record_success(self, sent: ArrayRecord | None, lossy: Sequence[str]) -> None:
+    def record_success(
+        self, round_: int, sent: ArrayRecord | None, lossy: Sequence[str]
+    ) -> None:
         """Record that clients trained ``sent``, and which arrays they compressed."""
-        if self.fallback != self._permanent:  # compression has to prove itself again
-            self._has_worked = False
-        elif self.lossy:
+        if self.lossy:  # the model holds compressed updates
             self._has_worked = True
+        is_rolled_back = self.uncompressed and self.last_good_model is not None
+        if is_rolled_back and not self._has_given_up:
+            self._has_rollback_helped = True
         self._has_given_up = False
         self.last_good_model = None
         self.lossy = lossy
         if sent is not None and lossy:
             self.last_good_model = store_arrays(sent)
             self._is_large = exceeds_shard(Model({"": sent}).layout)
-        self._set_fallback(self._permanent)
+        if round_ != self._last_success:
+            self._last_success = round_
+            self._count_good_round(round_)
+
+    def _count_good_round(self, round_: int) -> None:
+        """End the pause or reset its length, once enough rounds have succeeded."""
+        self._num_successes += 1
+        if self.fallback is self._permanent:
+            if self._num_successes >= _GOOD_ROUNDS:
+                self._pause = 0
+            return
+        is_closing = self.num_rounds - round_ <= _CLOSING_ROUNDS
+        if self._has_rollback_helped and is_closing:
+            return  # a try could leave the run with a model that clients cannot train
+        if self._num_successes >= self._pause:
+            self._set_fallback(self._permanent)
+            self._num_successes = 0
 
     def record_failure(
         self,
@@ -209,16 +248,18 @@ class Recovery:
             return None
         if not names:
             return None
-        period = "for one round" if self._has_worked else "from now on"
         # Placeholders show whether a step-ahead changes the models that clients train.
         residuals = dict.fromkeys(self.lossy, torch.zeros(1, dtype=torch.float32))
         model, action = None, ""
         if not self.exact_model and (sent_lossy or feedback.begin(residuals)):
             self._fall_back(Fallback.EXACT_MODEL)
-            action = _EXACT_MODEL % period
+            action = _EXACT_MODEL % self._describe_period()
         elif self.last_good_model is not None:
             self._fall_back(Fallback.UNCOMPRESSED)
-            model, action = self.last_good_model(), _UNCOMPRESSED % period
+            model, action = (
+                self.last_good_model(),
+                _UNCOMPRESSED % self._describe_period(),
+            )
             self.lossy = ()
         else:
             self._give_up()  # only the custom loop can repair its model
@@ -227,12 +268,23 @@ class Recovery:
         return model
 
     def _fall_back(self, fallback: Fallback) -> None:
-        self._set_fallback(fallback)
+        """Enter a stage. Both stages of one failure have the same pause."""
         if not self._has_worked:
             self._permanent = fallback
+        elif self.fallback is self._permanent:
+            self._pause = max(2 * self._pause, 1)
+        self._set_fallback(fallback)
+        self._num_successes = 0
+
+    def _describe_period(self) -> str:
+        """Return for how long the fallback holds, as words for the log."""
+        if not self._has_worked:
+            return "from now on"
+        return f"for {self._pause} rounds" if self._pause > 1 else "for one round"
 
     def _give_up(self) -> None:
         """Wait for a success; a fallback that has not helped then ends."""
         self._has_given_up = True
+        self._pause = 0
         if not self._has_worked:
             self._permanent = Fallback.NONE

@@ -6,16 +6,23 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from logging import WARNING
 
 from flwr.app import Message, MessageType
 from flwr.serverapp import Grid
 
 from fl_lowrank.errors import ProtocolError
+from fl_lowrank.flower.internals import log
 from fl_lowrank.rng import Rng
 
 from ..running import overrides
 from .registration import Registrar
 from .waiting import ForwardingGrid
+
+_STILL_WAITING = (
+    "%s. The run keeps waiting, as with plain Flower; to end it instead, pass another "
+    "node_timeout than the default"
+)
 
 
 @contextmanager
@@ -36,8 +43,8 @@ class OrderedGrid(ForwardingGrid):
     """The grid that an inner strategy sees: registered nodes in a stable order.
 
     Flower samples node IDs with the global ``random``, and waits indefinitely for
-    enough nodes. With this grid the same seed samples the same clients, and the wait
-    ends with an error.
+    enough nodes. With this grid the same seed samples the same clients, and a long
+    wait gives an error or a warning.
 
     Parameters
     ----------
@@ -48,9 +55,11 @@ class OrderedGrid(ForwardingGrid):
     run_id : bytes
         ID of the run.
     wait : float
-        Maximum number of seconds to wait for nodes.
+        Seconds to wait for nodes.
     round_timeout : float, optional
         The app's timeout, which also applies to a registration.
+    keeps_waiting : callable
+        Returns whether to warn and wait again after ``wait``, instead of raising.
 
     Attributes
     ----------
@@ -65,11 +74,13 @@ class OrderedGrid(ForwardingGrid):
         run_id: bytes,
         wait: float,
         round_timeout: float | None = None,
+        keeps_waiting: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(grid)
         self._registrar = registrar
         self._run_id = run_id
         self._wait, self._round_timeout = wait, round_timeout
+        self._keeps_waiting = keeps_waiting
         self._message_type = MessageType.TRAIN
         self._deadline = time.monotonic() + wait
         #: Set if no node has registered. All connected nodes are then listed.
@@ -101,19 +112,26 @@ class OrderedGrid(ForwardingGrid):
         if nodes is None:
             nodes = sorted(self._grid.get_node_ids())
         if time.monotonic() >= self._deadline:
-            msg = (
-                f"Compressed: waited {self._wait:.0f} s for enough nodes to connect, "
-                f"found {len(nodes)}; start more nodes or lower min_available_nodes"
-            )
-            silent = self._registrar.describe_silent_nodes(self._grid.get_node_ids())
-            if silent:
-                msg = (
-                    f"Compressed: waited {self._wait:.0f} s for enough clients, "
-                    f"{len(nodes)} have answered. {silent}"
-                )
-            raise ProtocolError(msg)
+            msg = self._describe_wait(len(nodes))
+            if not self._keeps_waiting():
+                raise ProtocolError(msg)
+            log(WARNING, _STILL_WAITING, msg)
+            self._deadline = time.monotonic() + self._wait
         self.nodes = list(nodes)
         return nodes
+
+    def _describe_wait(self, num_nodes: int) -> str:
+        """Return how long the server has waited for nodes, and what to do."""
+        silent = self._registrar.describe_silent_nodes(self._grid.get_node_ids())
+        if silent:
+            return (
+                f"Compressed: waited {self._wait:.0f} s for enough clients, "
+                f"{num_nodes} have answered. {silent}"
+            )
+        return (
+            f"Compressed: waited {self._wait:.0f} s for enough nodes to connect, "
+            f"found {num_nodes}; start more nodes or lower min_available_nodes"
+        )
 
     def configure_messages(
         self, configure: Callable[[Grid], Iterable[Message]], draws: Rng | None

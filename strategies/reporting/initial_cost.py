@@ -15,7 +15,8 @@ from ..ledger import Entry
 #: Above this share of all bytes, the initial model is worth a change to the app.
 NOTABLE_SHARE = 1 / 3
 _IMPORT = "from fl_lowrank import build_initial_model"
-_ARGUMENT = "initial_arrays=lambda: build_initial_model(Net)"
+_CALL = "build_initial_model(Net, seed=0)"
+_ARGUMENT = f"initial_arrays=lambda: {_CALL}"
 
 
 class InitialCost(NamedTuple):
@@ -34,14 +35,14 @@ def list_advised_lines(*, is_legacy: bool, has_mod: bool) -> list[str]:
     """Return the code with which the server and the clients build the initial model."""
     server = [
         "from flwr.app import ArrayRecord",
-        "model = build_initial_model(Net)",
+        f"model = {_CALL}",
         "arrays = ArrayRecord(model.state_dict())  # Keras: model.get_weights()",
         "result = strategy.start(grid, arrays, num_rounds)",
     ]
     if is_legacy:
         server = [
             "from flwr.common import ndarrays_to_parameters",
-            "model = build_initial_model(Net)",
+            f"model = {_CALL}",
             "# With Keras: weights = model.get_weights()",
             "weights = [x.numpy() for x in model.state_dict().values()]",
             "parameters = ndarrays_to_parameters(weights)",
@@ -54,6 +55,7 @@ def list_advised_lines(*, is_legacy: bool, has_mod: bool) -> list[str]:
             f"app = ClientApp({'client_fn, ' if is_legacy else ''}mods=[mod])",
         ]
     return [
+        "# Both ends need the same seed, and a sweep over seeds must vary it.",
         "# On the server. Net stands for what builds or loads your model.",
         _IMPORT,
         *server,

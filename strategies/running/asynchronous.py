@@ -313,6 +313,8 @@ def run_versions(
             progress.round += 1
             log(INFO, "")
             log(INFO, "[VERSION %s/%s]", progress.round, plan.num_rounds)
+            if metrics is not None:
+                progress.record_app_keys(metrics)
             progress.record_train_metrics(progress.round, metrics)
             with queues.poll_meanwhile():
                 plan.evaluate(progress)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 from typing import Any, TypeAlias
@@ -28,7 +28,7 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.runtime.default_device import device_of_app
 
-from ..ledger import select_logged_metrics
+from ..ledger import METRIC_KEYS, select_logged_metrics
 from ..nodes.server_errors import retry_on_server_errors
 from ..nodes.waiting import ReplyCollector
 
@@ -62,6 +62,8 @@ class TrainingProgress:
         ``arrays`` apply.
     is_evaluated : bool
         Whether the result includes the evaluations of the last round.
+    app_keys : frozenset of str
+        The keys of the ledger's metrics that the app uses for metrics of its own.
     """
 
     arrays: ArrayRecord
@@ -69,13 +71,33 @@ class TrainingProgress:
     result: Result = field(default_factory=Result)
     first: list[str] = field(default_factory=list)
     is_evaluated: bool = False
+    app_keys: frozenset[str] = frozenset()
     _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
+
+    def record_app_keys(self, metrics: MetricRecord) -> None:
+        """Reserve the keys of the app's training metrics for the app, in all rounds.
+
+        An app may report a metric only now and then, and the ledger's values must not
+        fill the gaps.
+        """
+        new = METRIC_KEYS.intersection(metrics) - self.app_keys
+        if not new:
+            return
+        self.app_keys |= new
+        for earlier in self.result.train_metrics_clientapp.values():
+            for key in new.intersection(earlier):
+                del earlier[key]
+        self._lines.clear()
+
+    def omit_app_keys(self, totals: Mapping[str, float]) -> dict[str, float]:
+        """Return the ledger's metrics of a round, without those that the app uses."""
+        return {k: v for k, v in totals.items() if k not in self.app_keys}
 
     def record_train_metrics(self, round_: int, metrics: MetricRecord | None) -> None:
         """Log the aggregated metrics of a round, and add them to the result."""
         if metrics is not None:
             text = "\t└──> Aggregated MetricRecord: %s"
-            log(INFO, text, select_logged_metrics(metrics))
+            log(INFO, text, select_logged_metrics(metrics, self.app_keys))
             self.result.train_metrics_clientapp[round_] = metrics
 
     def state_dict(self) -> dict[str, Any]:
@@ -87,6 +109,7 @@ class TrainingProgress:
             "metrics": [self._serialize_table(table) for table in _TABLES],
             "first": self.first,
             "evaluated": self.is_evaluated,
+            "app_keys": sorted(self.app_keys),
         }
 
     def _serialize_table(self, table: str) -> NDArray[np.uint8]:
@@ -112,6 +135,7 @@ class TrainingProgress:
             result=result,
             first=list(plain["first"]),
             is_evaluated=plain["evaluated"],
+            app_keys=frozenset(plain["app_keys"]),
         )
 
 
@@ -312,7 +336,8 @@ def run_rounds(
     log(INFO, "")
     log(INFO, "Final results:")
     trained = {
-        k: select_logged_metrics(m) for k, m in result.train_metrics_clientapp.items()
+        k: select_logged_metrics(m, progress.app_keys)
+        for k, m in result.train_metrics_clientapp.items()
     }
     for line in str(replace(result, train_metrics_clientapp=trained)).splitlines():
         log(INFO, "\t%s", line)

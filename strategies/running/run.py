@@ -35,7 +35,7 @@ from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 from ..aggregation.inbox import Inbox
 from ..checkpoint.files import (
     describe_layout,
-    read_checkpoint,
+    read_for_resume,
     read_progress,
     write_checkpoint,
 )
@@ -93,8 +93,8 @@ class Run:
     overlaps : bool
         Whether a client may be sent a train message while it is still evaluating.
     is_single_round : bool
-        Whether no later round could deliver a residual. An uplink with an error target
-        is then lossless.
+        Whether no later round could deliver a residual. Unless the run resumes, an
+        uplink with an error target is then lossless.
     samples_freely : bool
         Whether any client could be sampled for any model, which ``replays="auto"``
         requires; see `inner.recipients`.
@@ -145,18 +145,20 @@ class Run:
         self.state = RunState(settings, settings.uplink or _NO_UPLINK)
         self.state.in_flight.overlaps_evaluation = overlaps
         self.outbox = Outbox(self.state)
-        if is_single_round and self.state.uplink.has_error_target:
-            self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
         self._is_saved = settings.checkpoint is not None or settings.resume is not None
         self._inner_state = InnerState(strategy if self._is_saved else None)
         self.has_begun = False
         self.progress = TrainingProgress(ArrayRecord())
         self._checkpoint: dict[str, Any] = {}  # its content, until the run begins
         if settings.resume is not None:
-            self._checkpoint = read_checkpoint(settings.who, settings.resume, "book")
+            stored = read_for_resume(settings.who, settings.resume, "book")
+            self._checkpoint = stored or {}
+        if self._checkpoint:
             self.progress = TrainingProgress.from_state_dict(
                 self._checkpoint["progress"]
             )
+        elif is_single_round and self.state.uplink.has_error_target:
+            self.state.recovery = Recovery(uncompressed=True, cause=Cause.SINGLE_ROUND)
         self._sampling_seed = settings.seed
         if settings.seed is None:
             self._sampling_seed = self._checkpoint.get("sampling_seed")
@@ -213,7 +215,7 @@ class Run:
                 state.advice.explain_clipping_defaults(str(state.uplink.codec))
 
         progress = TrainingProgress(initial, first=describe_layout(initial))
-        if settings.resume is not None:
+        if stored and settings.resume is not None:
             feedback = self._match_stored_feedback(feedback)
             progress = self.progress
             if not has_own_loop:
@@ -231,7 +233,7 @@ class Run:
         weakref.finalize(self, get_run_cache(feedback_state.run_id).clear)
         state.begin(feedback_state, self._create_downlink(initial))
         self._protect_client_vectors()
-        if settings.resume is not None:
+        if stored:
             state.load_state_dict(stored)
 
         self.has_begun = True
@@ -260,7 +262,7 @@ class Run:
         stored = self._checkpoint.get("downlink")
         if settings.downlink is None:
             return PlainDownlink()
-        if settings.auto_downlink and settings.resume is not None and stored is None:
+        if settings.auto_downlink and self._checkpoint and stored is None:
             return PlainDownlink()  # the run continues as it began
         exact = self.state.uplink.exact
         check_codec(settings.downlink, layout_of_views(views_of(initial)), exact)
@@ -292,6 +294,16 @@ class Run:
         """Restore the strategy's state from the checkpoint, once."""
         if "inner" in self._checkpoint:
             self._inner_state.load_state_dict(self._checkpoint.pop("inner"))
+
+    def outlasts_missing_nodes(self) -> bool:
+        """Return whether to wait for nodes beyond ``node_timeout``, as Flower does.
+
+        Before the first usable reply, missing nodes point to a mistake in the setup.
+        """
+        if not self.settings.has_default_node_timeout:
+            return False
+        has_evaluations = bool(self.progress.result.evaluate_metrics_clientapp)
+        return has_evaluations or self.state.has_accepted_update()
 
     def choose_sampling_seed(self) -> int | None:
         """Return the seed of client sampling; None if the run samples as Flower does.

@@ -227,6 +227,11 @@ class Settings:
             traits.check_moments(strategy, linear=averages)
 
     @property
+    def has_default_node_timeout(self) -> bool:
+        """Whether ``node_timeout`` has its default, so the user has set no limit."""
+        return self.node_timeout == DEFAULT_NODE_TIMEOUT
+
+    @property
     def compressor_seed(self) -> int:
         """The seed of the compressors' random numbers, from which clients get keys."""
         return 0 if self.seed is None else self.seed

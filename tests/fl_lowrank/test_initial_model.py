@@ -62,3 +62,18 @@ def test_the_model_is_built_on_the_cpu():
 def test_a_model_in_place_of_its_constructor_is_refused():
     with pytest.raises(SettingError, match="found an instance of Linear"):
         build_initial_model(torch.nn.Linear(2, 2))
+
+
+def test_a_constructor_that_draws_noise_does_not_seed_the_generator_of_keras(
+    monkeypatch,
+):
+    monkeypatch.setenv("KERAS_BACKEND", "torch")
+    keras = pytest.importorskip("keras")
+
+    def draw_as_a_new_client(seed):
+        keras.backend.clear_session(free_memory=False)
+        random.seed(seed)
+        build_initial_model(lambda: keras.random.normal((1,)))
+        return keras.random.normal((3,)).tolist()
+
+    assert draw_as_a_new_client(1) != draw_as_a_new_client(2)

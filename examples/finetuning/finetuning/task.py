@@ -42,7 +42,7 @@ def load_model(name: str) -> PeftModel:
         target_modules="all-linear",
         fan_in_fan_out=model.config.model_type == "gpt2",  # transposed weights
     )
-    return build_initial_model(lambda: get_peft_model(model, adapters))
+    return build_initial_model(lambda: get_peft_model(model, adapters), seed=0)
 
 
 def initial_arrays(context: Context) -> ArrayRecord:

@@ -119,7 +119,7 @@ def test_custom_loops_also_skip_the_initial_model() -> None:
     assert max(size for _, size, _ in federation.sent) < 400
 
 
-def test_only_the_differing_head_is_sent() -> None:
+def test_only_the_differing_head_is_sent(caplog: pytest.LogCaptureFixture) -> None:
     """Each call creates a random head, as `transformers` does for new layers."""
     draws = iter(range(1, 100))
     federation = Federation(lambda context: pretrained(next(draws)))
@@ -129,7 +129,8 @@ def test_only_the_differing_head_is_sent() -> None:
     ] * NUM_NODES
     assert all(4_000 < size < 4_600 for _, size, _ in federation.sent[:NUM_NODES])
     assert len(federation.given) == 3 * NUM_NODES
-    (line,) = warnings
+    assert not warnings  # the head is less than a tenth of the model
+    (line,) = [line for line in caplog.messages if "different initial arrays" in line]
     assert "1 of 3 differ, such as 'head'" in line
     assert not any(uncompressed for _, _, uncompressed in federation.sent)
 

@@ -199,7 +199,7 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
     codec = "*: topk(k=30)"
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), codec, downlink=codec, seed=0)
     zeros = np.zeros((50, 40), np.float32)
-    train(strategy, app_of(step), arrays=record_of(w=zeros), num_rounds=8)
+    train(strategy, app_of(step), arrays=record_of(w=zeros), num_rounds=10)
     *_, last = rounds = strategy.ledger.rounds()
     assert last["bytes_up"] < zeros.nbytes
     assert last["bytes_down"] < zeros.nbytes

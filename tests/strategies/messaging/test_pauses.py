@@ -1,0 +1,153 @@
+"""Once compression has worked, a fallback is a pause that doubles with failed tries."""
+
+from __future__ import annotations
+
+import logging
+from itertools import count
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.errors import ProtocolError
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.running import settings
+from fl_lowrank.tools.testing import LoopbackGrid
+from tests.support.random_arrays import noise
+from tests.support.small_runs import (
+    app_of,
+    logged,
+    quadratic_app,
+    record_of,
+    run_state_of,
+    train,
+)
+
+SHAPE = 20, 20
+CODEC = "*: topk(k=30)"
+
+
+def trace_stages(failing_rounds, *lengths, path=None):
+    """Return each round's stage as a digit; the run resumes after each length."""
+    stages = []
+
+    def step(arrays, partition):
+        if partition == 0:
+            stages.append(run_state_of(strategy).recovery.fallback)
+        if next(calls) // 2 + 1 in failing_rounds:
+            raise MemoryError("the device is full")
+        return {"w": arrays["w"] + noise(len(stages), SHAPE)}
+
+    calls = count()
+    grid = LoopbackGrid(app_of(step), 2)
+    for num_rounds in lengths:
+        inner = FedAvg(fraction_evaluate=0.0)
+        strategy = Compressed(inner, CODEC, seed=0, checkpoint=path)
+        arrays = record_of(w=np.zeros(SHAPE, np.float32))
+        resume = path if stages else None
+        train(strategy, grid=grid, arrays=arrays, num_rounds=num_rounds, resume=resume)
+    return "".join(str(int(stage)) for stage in stages)
+
+
+@pytest.mark.parametrize(
+    ("failing_rounds", "expected"),
+    [
+        pytest.param({4, 6, 9}, "00001011011110", id="doubles"),
+        pytest.param({4, 6, 7}, "0000101220000", id="both stages share a pause"),
+        pytest.param({4, 6, 7, 8, 11}, "0000101220010", id="an outage resets it"),
+        pytest.param({4, 15}, "000010000000000110", id="nine good rounds"),
+        pytest.param({4, 16}, "000010000000000010", id="ten good rounds"),
+        pytest.param({2}, "00111111", id="never worked"),
+        pytest.param({4, 5}, "0000120000", id="a try before the last rounds"),
+        pytest.param({4, 5}, "000012222", id="no try in the last three rounds"),
+        pytest.param({4}, "000010", id="unless no rollback has helped"),
+    ],
+)
+def test_the_length_of_a_pause(failing_rounds, expected):
+    assert trace_stages(failing_rounds, len(expected)) == expected
+
+
+def test_a_resumed_run_continues_its_pause(tmp_path):
+    found = trace_stages({4, 6, 9}, 7, 11, 14, path=tmp_path / "run.ckpt")
+    assert found == trace_stages({4, 6, 9}, 14)
+
+
+def test_the_warning_names_the_length_of_the_pause():
+    with logged() as lines:
+        trace_stages({4, 6}, 7)
+    first, second = [line for line in lines if "failed on a model" in line]
+    assert "for one round" in first
+    assert "for 2 rounds" in second
+
+
+def is_orthogonal(q):
+    return np.abs(q @ q.T - np.eye(len(q))).max() < 1e-3
+
+
+@pytest.mark.ci
+@pytest.mark.sampled
+@pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
+@pytest.mark.parametrize("num_rounds", [1, 2, 3, *range(6, 41)])
+def test_an_app_that_tolerates_no_error_ends_with_a_valid_model(
+    num_rounds, downlink, caplog
+):
+    """Compression works for the tiny steps of three rounds, and harms the fourth.
+
+    The server cannot know that before round 5, and rolls back in round 6.
+    """
+    caplog.set_level(logging.ERROR)
+    calls = count()
+
+    def rotate(arrays, partition):
+        angle = 1e-6 if next(calls) // 2 < 3 else 0.2
+        if not is_orthogonal(arrays["q"]):
+            raise ValueError("not orthogonal")
+        skew, eye = noise(7, SHAPE, angle) - noise(7, SHAPE, angle).T, np.eye(20)
+        return {"q": np.float32(np.linalg.solve(eye + skew, eye - skew) @ arrays["q"])}
+
+    inner = FedAvg(fraction_evaluate=0.0)
+    result = train(
+        Compressed(inner, CODEC, downlink=downlink, seed=0),
+        app_of(rotate),
+        num_nodes=2,
+        arrays=record_of(q=np.eye(20, dtype=np.float32)),
+        num_rounds=num_rounds,
+    )
+    assert is_orthogonal(result.arrays["q"].numpy())
+
+
+def disconnect(after_round, node_timeout, monkeypatch):
+    """Return the warnings of a run whose nodes return after two of them."""
+
+    class Returning(LoopbackGrid):
+        def get_node_ids(self):
+            if self.offline and sum("keeps waiting" in line for line in lines) >= 2:
+                self.offline.clear()
+            return super().get_node_ids()
+
+    def evaluate(round_, arrays):
+        if round_ == after_round:
+            grid.offline.update(grid.node_ids)
+            monkeypatch.setattr(settings, "DEFAULT_NODE_TIMEOUT", 1e-3)
+            run_state_of(strategy).settings.node_timeout = node_timeout
+
+    grid = Returning(quadratic_app(), 2)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
+    monkeypatch.setattr("time.sleep", lambda seconds: None)
+    with logged() as lines:
+        train(strategy, grid=grid, num_rounds=2, evaluate_fn=evaluate)
+    assert strategy.ledger.round(2)["num_replies"] == 2
+    return lines
+
+
+def test_a_run_that_has_worked_waits_for_its_nodes(monkeypatch):
+    lines = disconnect(1, 1e-3, monkeypatch)
+    assert "for enough nodes to connect, found 0" in lines[0]
+
+
+@pytest.mark.parametrize(("after_round", "node_timeout"), [(0, 1e-3), (1, 2e-3)])
+def test_the_wait_ends_before_the_first_reply_or_with_a_chosen_timeout(
+    after_round, node_timeout, monkeypatch
+):
+    with pytest.raises(ProtocolError, match="for enough nodes to connect, found 0"):
+        disconnect(after_round, node_timeout, monkeypatch)

@@ -176,10 +176,6 @@ class RunState:
         if self.moment_average is not None and stored["moments"] is not None:
             self.moment_average.load_state_dict(stored["moments"])
 
-    def has_accepted_update(self) -> bool:
-        """Return whether the run has had a usable update, also before a restart."""
-        return any(row["num_replies"] > row["dropped"] for row in self.ledger.rounds())
-
     def log_summary(self) -> None:
         """Log the run's traffic, unless there was none since the last summary."""
         if self.ledger.totals:

@@ -300,10 +300,8 @@ class Run:
 
         Before the first usable reply, missing nodes point to a mistake in the setup.
         """
-        if not self.settings.has_default_node_timeout:
-            return False
-        has_evaluations = bool(self.progress.result.evaluate_metrics_clientapp)
-        return has_evaluations or self.state.has_accepted_update()
+        has_limit = not self.settings.has_default_node_timeout
+        return not has_limit and self.state.ledger.has_usable_reply()
 
     def choose_sampling_seed(self) -> int | None:
         """Return the seed of client sampling; None if the run samples as Flower does.

@@ -35,14 +35,19 @@ _RENAMED = {
     "syntax": "parsing.syntax",
 }
 #: Inner packages and modules that have moved. Pickled strategies contain the old names.
-_MOVED_INSIDE = {"strategies.links": "strategies.messaging"} | {
-    f"strategies.{name}": f"strategies.{folder}.{name}"
-    for folder, names in {
-        "aggregation": "replies",
-        "messaging": "matching recovery",
-        "reporting": "advice error_floor initial_cost value_sizes",
-        "running": "asynchronous loop overrides round_counter run settings",
-    }.items()
+_MOVED_INSIDE = {
+    "strategies.links": "strategies.messaging",
+    "strategies.messaging.precision_policy": "strategies.precision.policy",
+} | {
+    f"strategies.{old}{name}": f"strategies.{new}{name}"
+    for old, new, names in (
+        ("", "aggregation.", "replies"),
+        ("", "messaging.", "matching recovery"),
+        ("", "reporting.", "advice error_floor initial_cost value_sizes"),
+        ("", "running.", "asynchronous loop overrides round_counter run settings"),
+        ("messaging.", "precision.", "downlink_setting rate_control refactoring"),
+        ("messaging.", "precision.", "uplink variates widening"),
+    )
     for name in names.split()
 }
 #: Modules that offer old names in addition to the current ones.

@@ -26,6 +26,8 @@ from ..ledger import Direction, Ledger, MessageContext
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
+from ..precision.policy import PrecisionPolicy
+from ..precision.uplink import Uplink
 from ..reporting.advice import Advice
 from ..reporting.value_sizes import measure_content
 from ..running.settings import Settings
@@ -33,9 +35,7 @@ from .client_table import ClientEntry, ClientTable
 from .in_flight import InFlight, SentMessage
 from .matching import RequestState
 from .plain_downlink import PlainDownlink
-from .precision_policy import PrecisionPolicy
 from .recovery import Recovery
-from .uplink import Uplink
 
 if TYPE_CHECKING:
     from ..moments import MomentAverage

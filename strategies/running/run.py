@@ -45,16 +45,16 @@ from ..ledger import Purpose
 from ..messaging.cached_downlink import CachedDownlink
 from ..messaging.client_table import ReferenceView
 from ..messaging.compressed_downlink import CompressedDownlink
-from ..messaging.downlink_setting import check_codec
 from ..messaging.in_flight import SentMessage
 from ..messaging.matching import PendingRequest
 from ..messaging.outbox import Outbox
 from ..messaging.plain_downlink import PlainDownlink
 from ..messaging.recovery import Recovery
 from ..messaging.run_state import RunState
-from ..messaging.uplink import LOSSLESS, Uplink
-from ..messaging.widening import list_narrow_arrays
 from ..nodes.waiting import unwrap_grid
+from ..precision.downlink_setting import check_codec
+from ..precision.uplink import LOSSLESS, Uplink
+from ..precision.widening import list_narrow_arrays
 from . import overrides
 from .loop import TrainingProgress
 from .settings import DEFAULT_WEIGHT_KEY, Settings

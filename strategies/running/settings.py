@@ -26,8 +26,8 @@ from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from ..inner import traits
-from ..messaging.downlink_setting import parse_downlink
-from ..messaging.uplink import Uplink
+from ..precision.downlink_setting import parse_downlink
+from ..precision.uplink import Uplink
 
 if TYPE_CHECKING:
     from ..moments import Moments

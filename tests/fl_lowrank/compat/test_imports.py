@@ -38,7 +38,7 @@ def test_released_path_is_the_current_module(old):
         ("fl_lowrank.testing.transport", "fl_lowrank.tools.testing.transport"),
         ("fl_lowrank.consensus.relay", "fl_lowrank.research.consensus.relay"),
         ("fl_lowrank.strategies.links", "fl_lowrank.strategies.messaging"),
-        ("strategies.links.uplink", "fl_lowrank.strategies.messaging.uplink"),
+        ("strategies.links.uplink", "fl_lowrank.strategies.precision.uplink"),
         ("clients", "fl_lowrank.clients"),
         ("clients.storage.file", "fl_lowrank.clients.storage.file"),
         ("strategies.ledger", "fl_lowrank.strategies.ledger"),

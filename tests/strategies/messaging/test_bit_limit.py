@@ -15,9 +15,9 @@ from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.protocol_versions import KEPT
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.messaging.refactoring import RefactoringDetector
-from fl_lowrank.strategies.messaging.uplink import Uplink
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
+from fl_lowrank.strategies.precision.refactoring import RefactoringDetector
+from fl_lowrank.strategies.precision.uplink import Uplink
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
@@ -107,7 +107,7 @@ def test_the_server_withholds_the_limit(cause, monkeypatch):
         )
     elif cause == "variates":
         monkeypatch.setattr(
-            "fl_lowrank.strategies.messaging.precision_policy.sends_new_variates",
+            "fl_lowrank.strategies.precision.policy.sends_new_variates",
             lambda _: True,
         )
     _, requests = run(OneClient(0, 0), 2, START[:6000])

@@ -9,7 +9,7 @@ from fl_lowrank.model.step_controller import StepController, sizes_relative_to_t
 from fl_lowrank.plan.rules import Mode, Reason
 
 from ..aggregation.replies import ParsedReply
-from .matching import reply_bytes
+from ..messaging.matching import reply_bytes
 
 #: The step is reset if the number of compressed values grows by more than this factor.
 _RESET_FACTOR = 4

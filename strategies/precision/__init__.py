@@ -1,0 +1,1 @@
+"""How precise the messages must be: the settings, and what the app has shown."""

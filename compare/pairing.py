@@ -25,7 +25,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients import overrides as client_overrides
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.parsing.values import parse_path
-from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger, running
+from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger, overrides
 
 from .client import PairedClients, is_added_by_mod
 from .grid import PairedGrid
@@ -89,7 +89,7 @@ class Pairing(Patches):
             checks_deadlines=False,
             wrap_mod=lambda mod, answer: partial(self._call_mod, mod, answer),
         )
-        server = running.overrides.ServerOverrides(
+        server = overrides.ServerOverrides(
             clock=lambda: 0.0,
             seeds_sampling=False,  # sample as plain Flower does
             adjust_arguments=self._adjust_arguments,
@@ -102,7 +102,7 @@ class Pairing(Patches):
             wrap_method = pair_legacy_api(self, self.recorder, self.wrap_strategy)
             server = replace(server, wrap_legacy_method=wrap_method)
         self.enter_context(client_overrides.activate(clients))
-        self.enter_context(running.overrides.activate(server))
+        self.enter_context(overrides.activate(server))
         self.callback(self._complete_record)
         return self
 

@@ -24,23 +24,24 @@ from fl_lowrank.parsing import values
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.types import Compressor
 
+from . import overrides
 from .aggregation.inbox import Inbox
+from .aggregation.patience import Patience
 from .aggregation.round import Round
 from .fedbuff import FedBuff
 from .grid import CompressedGrid
 from .inner import traits
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose
-from .messaging.client_selection import ClientSelectionGrid
-from .messaging.resending import ResendingGrid
 from .nodes.coalescing import with_coalescing
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
-from .running import overrides
-from .running.loop import EvaluateFn, Patience, RunArguments, ShouldStop, run_rounds
+from .running.client_selection import ClientSelectionGrid
+from .running.loop import EvaluateFn, RunArguments, ShouldStop, run_rounds
+from .running.resending import ResendingGrid
 from .running.run import Run, count_completed_rounds
-from .running.settings import (
+from .settings import (
     DEFAULT_FEEDBACK,
     DEFAULT_MAX_NORM,
     DEFAULT_NODE_TIMEOUT,

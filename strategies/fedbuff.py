@@ -26,14 +26,10 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.model.exact_arrays import is_statistic
 from fl_lowrank.parsing import values
 
+from .aggregation.patience import Patience
+from .checkpoint.progress import TrainingProgress
 from .running.asynchronous import run_versions
-from .running.loop import (
-    EvaluateFn,
-    Patience,
-    RunArguments,
-    ShouldStop,
-    TrainingProgress,
-)
+from .running.loop import EvaluateFn, RunArguments, ShouldStop
 
 #: The run ends after this many consecutive failures per concurrent client.
 _MAX_FAILURES = 3

@@ -42,10 +42,10 @@ from fl_lowrank.runtime.lazy_names import import_on_use
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 
-from .aggregation.replies import ParsedReply
+from .incoming.matching import MomentsRequest, PendingRequest
+from .incoming.replies import ParsedReply
 from .ledger import Ledger
 from .messaging.client_table import ClientTable
-from .messaging.matching import MomentsRequest, PendingRequest
 from .reporting.advice import Advice
 
 #: Limit on the entries of a client's moments: per byte of the model, and the minimum

@@ -67,7 +67,7 @@ _LEDGER = """\
 
 `strategy.ledger.round(number)` returns these metrics for one round, and
 `strategy.ledger.rounds()` for all rounds. A `CompressedGrid` has them in `grid.ledger`.
-The training metrics of a `Result` include them, except for keys that the app reports too.
+The training metrics of a `Result` include them, unless the app reports the same key.
 """
 _ARRAYS = """\
 ## Arrays in the ledger

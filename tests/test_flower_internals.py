@@ -26,7 +26,7 @@ from fl_lowrank.flower import internals, lazy_record
 from fl_lowrank.flower.compatibility import LAST_TESTED, is_older_than
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.messaging import matching
+from fl_lowrank.strategies.incoming import matching
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from fl_lowrank.strategies.nodes.server_errors import retry_on_server_errors
 from fl_lowrank.strategies.nodes.waiting import needs_liveness_polling

@@ -142,6 +142,15 @@ def test_imports_respect_the_layers(package: str) -> None:
     assert not faults, "\n".join(faults)
 
 
+def test_a_folder_of_the_server_imports_no_higher_one() -> None:
+    order = ["incoming", "precision", "messaging", "aggregation", "running"]
+    lowest = ["checkpoint", "inner", "nodes", "reporting"]
+    for folder in order + lowest:
+        higher = order[order.index(folder) + 1 if folder in order else 1 :]
+        for path in (ROOT / "strategies" / folder).glob("*.py"):
+            assert not [x for x in higher if f"from ..{x}" in path.read_text()], path
+
+
 def test_simulations_do_not_import_the_papers_package() -> None:
     older_names = {"simulations/lossy.py", "simulations/moments.py"}
     for path in sources("simulations"):

@@ -41,10 +41,14 @@ _MOVED_INSIDE = {
 } | {
     f"strategies.{old}{name}": f"strategies.{new}{name}"
     for old, new, names in (
-        ("", "aggregation.", "replies"),
-        ("", "messaging.", "matching recovery"),
+        ("", "incoming.", "matching replies"),
+        ("", "messaging.", "recovery"),
         ("", "reporting.", "advice error_floor initial_cost value_sizes"),
-        ("", "running.", "asynchronous loop overrides round_counter run settings"),
+        ("", "running.", "asynchronous loop round_counter run"),
+        ("aggregation.", "incoming.", "checks clipping reconstruction replies"),
+        ("messaging.", "incoming.", "matching"),
+        ("messaging.", "running.", "client_selection resending"),
+        ("running.", "", "overrides settings"),
         ("messaging.", "precision.", "downlink_setting rate_control refactoring"),
         ("messaging.", "precision.", "uplink variates widening"),
     )

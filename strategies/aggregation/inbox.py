@@ -37,8 +37,8 @@ from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import GRADIENTS_KEY, OMITTED_KEY
 
-from ..ledger import Purpose
-from ..messaging.matching import (
+from ..incoming.checks import find_diverged
+from ..incoming.matching import (
     NO_REQUEST,
     MatchedReply,
     PendingRequest,
@@ -49,9 +49,9 @@ from ..messaging.matching import (
     match_by_request_id,
     read_refusal_reason,
 )
+from ..incoming.replies import ParsedReply, ReceivedReply, restore_evaluation_reply
+from ..ledger import Purpose
 from ..messaging.run_state import RunState
-from .checks import find_diverged
-from .replies import ParsedReply, ReceivedReply, restore_evaluation_reply
 
 Update: TypeAlias = Mapping[str, Tensor]
 #: A decoded reply: a term of the running sum, an individual update, or an error.

@@ -10,9 +10,9 @@ from threading import get_ident
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import Strategy
 
+from ..incoming.checks import find_minority
+from ..incoming.matching import metrics_structure
 from ..inner.traits import PRIVATE, unwrap_strategies
-from ..messaging.matching import metrics_structure
-from .checks import find_minority
 
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 

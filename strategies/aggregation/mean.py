@@ -17,8 +17,8 @@ from fl_lowrank.model.corrections import Correction
 from fl_lowrank.model.ranges import enclosing_range
 from fl_lowrank.wire.payloads import Layout
 
-from .reconstruction import Reconstruction
-from .replies import ParsedReply
+from ..incoming.reconstruction import Reconstruction
+from ..incoming.replies import ParsedReply
 
 
 def can_be_averaged(answers: Sequence[ParsedReply]) -> bool:

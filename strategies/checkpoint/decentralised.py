@@ -12,8 +12,8 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.research.consensus import Relay
 
 from ..ledger import Ledger
-from ..running.loop import TrainingProgress
 from .files import read_for_resume, read_progress, write_checkpoint
+from .progress import TrainingProgress
 
 
 def save_relay(

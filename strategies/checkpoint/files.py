@@ -15,7 +15,7 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.serialization import Packed, unpack_file
 from fl_lowrank.runtime.files import is_out_of_space, remove_leftovers, write_atomically
 
-from ..running.loop import TrainingProgress
+from .progress import TrainingProgress
 
 _ADVICE = "make room, or name another file with checkpoint="
 #: Whether the last attempt to write a run's checkpoint succeeded.

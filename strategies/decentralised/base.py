@@ -45,18 +45,14 @@ from fl_lowrank.runtime.simulated_state import remove_with
 from fl_lowrank.types import all_finite
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
 
+from .. import overrides
+from ..aggregation.patience import Patience
 from ..checkpoint.decentralised import resume_relay, save_relay
+from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
 from ..nodes.coalescing import with_coalescing
 from ..nodes.waiting import unwrap_grid
-from ..running import overrides
-from ..running.loop import (
-    EvaluateFn,
-    Patience,
-    RunArguments,
-    ShouldStop,
-    TrainingProgress,
-)
+from ..running.loop import EvaluateFn, RunArguments, ShouldStop
 from .client_metrics import average_metrics, scalar_metrics
 from .evaluation import Evaluation
 from .exchange import RelayExchange

@@ -25,8 +25,8 @@ from fl_lowrank.research.consensus import CONSENSUS_KEY, Relay
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import STYPE, TRAIN, Reply, Request
 
+from ..incoming.matching import match_by_request_id
 from ..ledger import Direction, Ledger, MessageContext
-from ..messaging.matching import match_by_request_id
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 

@@ -13,8 +13,9 @@ from flwr.serverapp.strategy import Result, Strategy
 from fl_lowrank.flower.arrays import tensors_to_record
 from fl_lowrank.flower.internals import log
 
+from ..checkpoint.progress import TrainingProgress
 from ..nodes.waiting import send_and_receive
-from ..running.loop import RunArguments, TrainingProgress
+from ..running.loop import RunArguments
 from .evaluation import Evaluation
 
 

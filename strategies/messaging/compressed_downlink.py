@@ -22,8 +22,8 @@ from fl_lowrank.protocol_versions import NEWEST, SEVERAL_RECORDS
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.refusals import Refusal
 
-from ..aggregation.replies import ParsedReply
 from ..checkpoint.references import ReferenceFolder
+from ..incoming.replies import ParsedReply
 from ..reporting.advice import Advice
 from .packing import ModelMessage, build_messages
 from .plain_downlink import Batch, Costs, PlainDownlink, replace_model

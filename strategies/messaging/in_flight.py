@@ -21,9 +21,9 @@ from flwr.app import ArrayRecord, Message, Metadata
 from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.stored_arrays import store_arrays
 
+from .. import overrides
+from ..incoming.matching import NO_REQUEST, PendingRequest, RequestState
 from ..ledger import Purpose
-from ..running import overrides
-from .matching import NO_REQUEST, PendingRequest, RequestState
 
 #: The states in which no caller waits for the reply, and the model is on disk.
 _ON_DISK = RequestState.SET_ASIDE, RequestState.OVERTAKEN

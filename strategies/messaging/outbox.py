@@ -20,10 +20,10 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
+from ..incoming.matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from ..ledger import Purpose
 from ..reporting.envelopes import REGISTRATION
 from .in_flight import SentMessage
-from .matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from .plain_downlink import Batch, Costs
 from .recovery import Fallback
 from .requests import RequestBuilder

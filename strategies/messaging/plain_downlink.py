@@ -16,9 +16,9 @@ from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.refusals import Refusal
 
-from ..aggregation.replies import ParsedReply
 from ..checkpoint.references import ReferenceFolder
-from .matching import PendingRequest
+from ..incoming.matching import PendingRequest
+from ..incoming.replies import ParsedReply
 
 #: The bytes of each array in a client's message, by client key.
 Costs: TypeAlias = Mapping[str, Sequence[ArrayCost]]

@@ -25,8 +25,8 @@ from fl_lowrank.flower.stored_arrays import store_arrays
 from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.causes import Cause
 
+from ..incoming.matching import is_unanswered
 from ..reporting.advice import format_array_names
-from .matching import is_unanswered
 
 _FAILED = (
     "%s: a client reports: %s\n\tAll %s responding clients failed on a model that "

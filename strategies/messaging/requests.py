@@ -19,8 +19,8 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.requests import EVALUATE, TRAIN, Request
 
+from ..incoming.matching import PendingRequest
 from ..precision.uplink import LOSSLESS
-from .matching import PendingRequest
 from .run_state import RunState
 
 _NUM_ROUND_SEEDS = 1 << 32

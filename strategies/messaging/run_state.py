@@ -21,7 +21,8 @@ from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import REQUEST_KEY
 
-from ..aggregation.clipping import ClippingBound
+from ..incoming.clipping import ClippingBound
+from ..incoming.matching import RequestState
 from ..ledger import Direction, Ledger, MessageContext
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
@@ -30,10 +31,9 @@ from ..precision.policy import PrecisionPolicy
 from ..precision.uplink import Uplink
 from ..reporting.advice import Advice
 from ..reporting.value_sizes import measure_content
-from ..running.settings import Settings
+from ..settings import Settings
 from .client_table import ClientEntry, ClientTable
 from .in_flight import InFlight, SentMessage
-from .matching import RequestState
 from .plain_downlink import PlainDownlink
 from .recovery import Recovery
 

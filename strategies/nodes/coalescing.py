@@ -14,7 +14,7 @@ from fl_lowrank.flower.coalescing import Shared, coalesce, is_coalesced, separat
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.protocol_versions import TIED
 
-from ..messaging.matching import error_reply
+from ..incoming.matching import error_reply
 from .registry import ClientRegistry
 from .waiting import ForwardingGrid
 

@@ -19,7 +19,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY
 
-from ..messaging.matching import is_unanswered
+from ..incoming.matching import is_unanswered
 
 #: Seconds of silence before a node is probed, or twice its longest response time if
 #: that is more. The interval doubles with each probe.

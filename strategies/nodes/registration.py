@@ -21,7 +21,7 @@ from fl_lowrank.flower.internals import activation_times, is_deployed, log
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire.requests import REQUEST_KEY
 
-from ..messaging.matching import is_unanswered, match_by_request_id
+from ..incoming.matching import is_unanswered, match_by_request_id
 from .node_record import NodeState, Registration, parse_registration
 from .registry import RETRY_SECONDS, ClientRegistry
 from .simulated import nodes_by_partition, select_representatives

@@ -15,7 +15,7 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.rng import Rng
 
-from ..running import overrides
+from .. import overrides
 from .registration import Registrar
 from .waiting import ForwardingGrid
 

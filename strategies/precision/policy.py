@@ -15,7 +15,7 @@ from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
 
-from ..aggregation.replies import ParsedReply
+from ..incoming.replies import ParsedReply
 from ..ledger import Ledger
 from ..reporting.advice import Advice
 from .rate_control import RateController

@@ -8,8 +8,8 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
 from fl_lowrank.plan.rules import Mode, Reason
 
-from ..aggregation.replies import ParsedReply
-from ..messaging.matching import reply_bytes
+from ..incoming.matching import reply_bytes
+from ..incoming.replies import ParsedReply
 
 #: The step is reset if the number of compressed values grows by more than this factor.
 _RESET_FACTOR = 4

@@ -10,7 +10,7 @@ from __future__ import annotations
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.plan.relations import find_companions
 
-from ..aggregation.replies import ParsedReply
+from ..incoming.replies import ParsedReply
 
 
 def sends_new_variates(model: Model) -> bool:

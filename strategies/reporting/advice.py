@@ -14,7 +14,7 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Reason
 
-from ..aggregation.replies import ParsedReply
+from ..incoming.replies import ParsedReply
 from ..ledger import Direction, Ledger, format_size
 from .error_floor import WINDOW, ErrorFloorDetector
 from .initial_cost import NOTABLE_SHARE, estimate_initial_cost, list_advised_lines

@@ -27,6 +27,7 @@ from flwr.serverapp.strategy import Result
 
 from fl_lowrank.flower.internals import is_deployed, log
 
+from ..checkpoint.progress import TrainingProgress
 from ..grid import CompressedGrid
 from ..ledger import Purpose
 from ..nodes.nonblocking_grid import with_nonblocking_pull
@@ -42,7 +43,7 @@ from ..nodes.waiting import (
     read_clock,
     unavailable_reply,
 )
-from .loop import RunArguments, TrainingProgress
+from .loop import RunArguments
 
 _MAX_POLL_SECONDS = 3.0  # between two polls, with backoff
 #: Timeout in seconds if the user passes None: Flower's default time-to-live.

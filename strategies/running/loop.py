@@ -1,19 +1,16 @@
 """The round loop of `Compressed`, modeled on Flower's ``Strategy.start``.
 
-Unlike Flower's loop, it can resume from a checkpoint, and it raises an error after
-too many rounds without a usable reply.
+Unlike Flower's loop, it can resume from a checkpoint, and stop early.
 """
 
 from __future__ import annotations
 
-import json
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from logging import INFO, WARNING
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
-import numpy as np
 from flwr.app import (
     ArrayRecord,
     ConfigRecord,
@@ -22,172 +19,19 @@ from flwr.app import (
 )
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
-from numpy.typing import NDArray
 
-from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.runtime.default_device import device_of_app
 
-from ..ledger import METRIC_KEYS, select_logged_metrics
+# Strategies that were pickled before release 0.13 look for this class here.
+from ..aggregation.patience import Patience as Patience
+from ..checkpoint.progress import TrainingProgress
+from ..ledger import select_logged_metrics
 from ..nodes.server_errors import retry_on_server_errors
 from ..nodes.waiting import ReplyCollector
 
-#: The number of consecutive rounds without a usable reply that ends a run.
-MAX_EMPTY_ROUNDS = 3
-
 EvaluateFn: TypeAlias = Callable[[int, ArrayRecord], MetricRecord | None]
 ShouldStop: TypeAlias = Callable[[int, Result], bool]
-_TABLES = (
-    "train_metrics_clientapp",
-    "evaluate_metrics_clientapp",
-    "evaluate_metrics_serverapp",
-)
-
-
-@dataclass
-class TrainingProgress:
-    """The global model, the round number and the metrics of a run.
-
-    Attributes
-    ----------
-    arrays : ArrayRecord
-        The global model.
-    round : int
-        The last completed round; 0 before the first.
-    result : Result
-        The result that ``start`` will return.
-    first : list of str
-        Names, dtypes and shapes of the initial model. Training may change these: trees
-        grow, and averaging turns integers into floats. If the list is empty, those of
-        ``arrays`` apply.
-    is_evaluated : bool
-        Whether the result includes the evaluations of the last round.
-    app_keys : frozenset of str
-        The keys of the ledger's metrics that the app uses for metrics of its own.
-    """
-
-    arrays: ArrayRecord
-    round: int = 0
-    result: Result = field(default_factory=Result)
-    first: list[str] = field(default_factory=list)
-    is_evaluated: bool = False
-    app_keys: frozenset[str] = frozenset()
-    _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
-
-    def record_app_keys(self, metrics: MetricRecord) -> None:
-        """Reserve the keys of the app's training metrics for the app, in all rounds.
-
-        An app may report a metric only now and then, and the ledger's values must not
-        fill the gaps.
-        """
-        new = METRIC_KEYS.intersection(metrics) - self.app_keys
-        if not new:
-            return
-        self.app_keys |= new
-        for earlier in self.result.train_metrics_clientapp.values():
-            for key in new.intersection(earlier):
-                del earlier[key]
-        self._lines.clear()
-
-    def omit_app_keys(self, totals: Mapping[str, float]) -> dict[str, float]:
-        """Return the ledger's metrics of a round, without those that the app uses."""
-        return {k: v for k, v in totals.items() if k not in self.app_keys}
-
-    def record_train_metrics(self, round_: int, metrics: MetricRecord | None) -> None:
-        """Log the aggregated metrics of a round, and add them to the result."""
-        if metrics is not None:
-            text = "\t└──> Aggregated MetricRecord: %s"
-            log(INFO, text, select_logged_metrics(metrics, self.app_keys))
-            self.result.train_metrics_clientapp[round_] = metrics
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state for a checkpoint."""
-        return {
-            "arrays": self.arrays,
-            "round": self.round,
-            "aggregated": bool(self.result.arrays),
-            "metrics": [self._serialize_table(table) for table in _TABLES],
-            "first": self.first,
-            "evaluated": self.is_evaluated,
-            "app_keys": sorted(self.app_keys),
-        }
-
-    def _serialize_table(self, table: str) -> NDArray[np.uint8]:
-        """Return a metrics table as JSON lines; each round is serialized only once."""
-        lines = self._lines.setdefault(table, {})
-        for round_, metrics in getattr(self.result, table).items():
-            if round_ not in lines:
-                lines[round_] = json.dumps([round_, dict(metrics.items())]).encode()
-        return np.frombuffer(b"\n".join(lines.values()), np.uint8)
-
-    @classmethod
-    def from_state_dict(cls, plain: dict[str, Any]) -> TrainingProgress:
-        """Restore the progress from its state in a checkpoint."""
-        result = Result()
-        for table, rows in zip(_TABLES, plain["metrics"], strict=True):
-            for round_, metrics in map(json.loads, rows.tobytes().splitlines()):
-                getattr(result, table)[round_] = MetricRecord(metrics)
-        if plain["aggregated"]:
-            result.arrays = plain["arrays"]
-        return cls(
-            arrays=plain["arrays"],
-            round=plain["round"],
-            result=result,
-            first=list(plain["first"]),
-            is_evaluated=plain["evaluated"],
-            app_keys=frozenset(plain["app_keys"]),
-        )
-
-
-@dataclass
-class Patience:
-    """Ends a run after too many consecutive rounds without a usable reply.
-
-    Attributes
-    ----------
-    who : str
-        Name of the strategy, for the error message.
-    most : int
-        The number of consecutive empty rounds or requests that ends the run.
-    what : str
-        The unit that is counted, for the error message, such as ``rounds``.
-    num_empty : int
-        The number of rounds or requests since the last usable reply.
-    """
-
-    who: str = "Compressed"
-    most: int = MAX_EMPTY_ROUNDS
-    what: str = "rounds"
-    num_empty: int = 0
-
-    def record_outcome(
-        self,
-        *,
-        usable: bool,
-        answered: bool = False,
-        errors: Sequence[Message] = (),
-        count: int = 1,
-    ) -> None:
-        """Count ``count`` more rounds or requests, with or without a usable reply.
-
-        Raises
-        ------
-        ProtocolError
-            If too many in a row had no usable reply.
-        """
-        self.num_empty = 0 if usable else self.num_empty + count
-        if self.num_empty < self.most:
-            return
-        why = "no node answered; check that the nodes are running, or raise the timeout"
-        if errors:
-            why = f"the last error was: {errors[-1].error.reason}"
-        elif answered:
-            why = "all replies were rejected, and the log says why"
-        msg = (
-            f"{self.who}: {self.num_empty} {self.what} in a row without a usable "
-            f"reply; {why}"
-        )
-        raise ProtocolError(msg)
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,7 @@ from fl_lowrank.rng import Rng, stream
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
+from .. import overrides
 from ..aggregation.inbox import Inbox
 from ..checkpoint.files import (
     describe_layout,
@@ -39,14 +40,15 @@ from ..checkpoint.files import (
     read_progress,
     write_checkpoint,
 )
+from ..checkpoint.progress import TrainingProgress
 from ..checkpoint.references import ReferenceFolder
+from ..incoming.matching import PendingRequest
 from ..inner.state import InnerState
 from ..ledger import Purpose
 from ..messaging.cached_downlink import CachedDownlink
 from ..messaging.client_table import ReferenceView
 from ..messaging.compressed_downlink import CompressedDownlink
 from ..messaging.in_flight import SentMessage
-from ..messaging.matching import PendingRequest
 from ..messaging.outbox import Outbox
 from ..messaging.plain_downlink import PlainDownlink
 from ..messaging.recovery import Recovery
@@ -55,9 +57,7 @@ from ..nodes.waiting import unwrap_grid
 from ..precision.downlink_setting import check_codec
 from ..precision.uplink import LOSSLESS, Uplink
 from ..precision.widening import list_narrow_arrays
-from . import overrides
-from .loop import TrainingProgress
-from .settings import DEFAULT_WEIGHT_KEY, Settings
+from ..settings import DEFAULT_WEIGHT_KEY, Settings
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 #: Stands in for ``uplink=None`` in the state. No request ever carries it.

@@ -21,7 +21,7 @@ from fl_lowrank.compare.grid import PairedGrid
 from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.strategies import Compressed, CompressedGrid
-from fl_lowrank.strategies.running import overrides as server_overrides
+from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import answer, create_model
 
 pytestmark = pytest.mark.ci

@@ -116,6 +116,13 @@ def test_released_command_runs():
         ("strategies.links.run_state", "RunState", "RunState"),
         ("strategies.matching", "PendingRequest", "PendingRequest"),
         ("strategies.settings", "Settings", "Settings"),
+        ("strategies.running.settings", "Settings", "Settings"),
+        ("strategies.running.loop", "Patience", "Patience"),
+        ("strategies.running.loop", "TrainingProgress", "TrainingProgress"),
+        ("strategies.links.uplink", "Uplink", "Uplink"),
+        ("strategies.messaging.uplink", "Uplink", "Uplink"),
+        ("strategies.messaging.precision_policy", "PrecisionPolicy", "PrecisionPolicy"),
+        ("strategies.aggregation.clipping", "ClippingBound", "ClippingBound"),
         ("strategies.moments", "_SentRequest", "MomentsRequest"),
     ],
 )

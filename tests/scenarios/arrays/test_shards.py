@@ -23,7 +23,7 @@ from fl_lowrank.model.lazy import LazyTensors
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.aggregation import reconstruction
+from fl_lowrank.strategies.incoming import reconstruction
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of
 

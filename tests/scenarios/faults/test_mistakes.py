@@ -145,9 +145,7 @@ def test_nan_arrays_from_all_clients_are_decoded_in_linear_time(
         read.append(len(data))
         return split_exact(data, *described)
 
-    monkeypatch.setattr(
-        "fl_lowrank.strategies.aggregation.replies.split_exact", counted
-    )
+    monkeypatch.setattr("fl_lowrank.strategies.incoming.replies.split_exact", counted)
     empty = set_arrays(w=W, running_mean=W * np.nan)
     app = quadratic_app([CompressionMod(), changing(empty, *range(num_nodes))])
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), uplink="identity()", seed=0)

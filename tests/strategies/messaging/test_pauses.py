@@ -10,8 +10,7 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.running import settings
+from fl_lowrank.strategies import Compressed, settings
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.random_arrays import noise
 from tests.support.small_runs import (

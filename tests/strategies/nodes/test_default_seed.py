@@ -10,8 +10,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.flower.serialization import Packed, unpack_file
 from fl_lowrank.runtime.files import write_atomically
-from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
-from fl_lowrank.strategies.running import overrides
+from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff, overrides
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import (
     OwnLoop,

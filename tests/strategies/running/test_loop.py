@@ -10,12 +10,8 @@ from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.flower.serialization import pack, unpack
-from fl_lowrank.strategies.running.loop import (
-    RunArguments,
-    ShouldStop,
-    TrainingProgress,
-    run_rounds,
-)
+from fl_lowrank.strategies.checkpoint.progress import TrainingProgress
+from fl_lowrank.strategies.running.loop import RunArguments, ShouldStop, run_rounds
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import NUM_NODES, initial_arrays, quadratic_app
 

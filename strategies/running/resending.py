@@ -13,9 +13,9 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
+from ..incoming.matching import renew_message, restore_first_ids
 from ..nodes.waiting import ForwardingGrid, read_clock, read_message_ids
-from ..running.run import Run
-from .matching import renew_message, restore_first_ids
+from .run import Run
 
 
 class ResendingGrid(ForwardingGrid):

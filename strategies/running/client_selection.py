@@ -14,10 +14,10 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..aggregation.inbox import Inbox
+from ..incoming.matching import purpose_of
 from ..ledger import Direction
+from ..messaging.outbox import Outbox
 from ..nodes.waiting import ForwardingGrid
-from .matching import purpose_of
-from .outbox import Outbox
 
 
 class ClientSelectionGrid(ForwardingGrid):

@@ -25,12 +25,12 @@ from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
-from ..inner import traits
-from ..precision.downlink_setting import parse_downlink
-from ..precision.uplink import Uplink
+from .inner import traits
+from .precision.downlink_setting import parse_downlink
+from .precision.uplink import Uplink
 
 if TYPE_CHECKING:
-    from ..moments import Moments
+    from .moments import Moments
 
 #: Selects arrays: by name patterns, or by indices if the arrays have no names.
 ArraySelection: TypeAlias = str | int | Iterable[str | int]

@@ -36,8 +36,8 @@ from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import Reply
 
-from ..messaging.matching import PendingRequest, reply_bytes
 from .checks import check_correction, find_degenerate_arrays
+from .matching import PendingRequest, reply_bytes
 from .reconstruction import Reconstruction
 
 #: The size of the payload that stands for frozen arrays, at most.

@@ -1,0 +1,1 @@
+"""The replies that arrive: matching them with requests, parsing and checking them."""

@@ -14,7 +14,7 @@ After any change of these values, ``python -m benchmarks`` measures them again.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from .errors import SettingError
 from .parsing import values
@@ -41,13 +41,61 @@ DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.
 DEFAULT_TIMEOUT = 86_400.0
+#: A client that has been absent for more rounds may never deliver its next residual.
+MAX_ABSENCE = 10
 
 
-class Preset(NamedTuple):
-    """The spec strings that ``"auto"`` stands for, unless errors must stay small."""
+class SpecPair(NamedTuple):
+    """The spec strings of both directions."""
 
     uplink: str
     downlink: str
+
+
+class Protections(NamedTuple):
+    """How a preset keeps errors small where they would do harm.
+
+    Attributes
+    ----------
+    with_server_optimizer, with_variates : SpecPair
+        What replaces the preset's spec strings with such a strategy, and once the
+        messages have shown control variates.
+    uplink_without_feedback : str
+        What replaces its uplink if no residual delivers an error later.
+    absence_nmse : float
+        The largest error target of a client that has long been absent, or has no state.
+    max_bits : float
+        The bits per entry that a large model spends on the error target; 0 for any.
+    refinement_floor : str, optional
+        An uplink whose error target a refined update need not undercut.
+    """
+
+    with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
+    with_variates: SpecPair = SpecPair(VARIATES_UPLINK, VARIATES_DOWNLINK)
+    uplink_without_feedback: str = MOMENTUM_UPLINK
+    absence_nmse: float = 0.02
+    max_bits: float = 0.0
+    refinement_floor: str | None = None
+
+
+class Preset(SpecPair):
+    """What ``"auto"`` stands for. It unpacks into its two spec strings."""
+
+    protections = Protections()
+
+    def __new__(cls, uplink: str, downlink: str, **protections: Any) -> Self:
+        """Create a preset; the keyword arguments are those of `Protections`."""
+        self = super().__new__(cls, uplink, downlink)
+        self.protections = Protections(**protections)
+        return self
+
+    def with_specs(self, uplink: str, downlink: str) -> Preset:
+        """Return the preset with other spec strings.
+
+        The bit limit and the floor were chosen for the former uplink, and so end.
+        """
+        kept = self.protections._replace(max_bits=0.0, refinement_floor=None)
+        return Preset(uplink, downlink, **kept._asdict())
 
 
 #: The values of the setting ``preset``. Only "compact" keeps relaxing after round 20: a
@@ -55,19 +103,16 @@ class Preset(NamedTuple):
 #: A server optimizer overrides either: with smaller messages, a short run with momentum
 #: loses three to four points.
 PRESETS = {
-    "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK),
+    "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK, max_bits=DEFAULT_UPLINK_BITS),
     "compact": Preset(
         "waterfill(ratio=steps(0.01, at=10, then=0.005), "
         "nmse=linear(0.33, 0.65, rounds=25, begin=10))",
         "waterfill(ratio=0.005, overall=linear(2.5, 4.0, rounds=30), "
         "updates=exponential(1.2, 8.0, rounds=25))",
+        absence_nmse=0.1,
+        refinement_floor=DEFAULT_UPLINK,
     ),
 }
-
-#: A client that has been absent for more rounds may never deliver its next residual.
-MAX_ABSENCE = 10
-#: The error target of such a client, by the uplink of each preset.
-ABSENCE_NMSE = {DEFAULT_UPLINK: 0.02, PRESETS["compact"].uplink: 0.1}
 
 
 def is_auto(setting: object) -> bool:

@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank import defaults
 from fl_lowrank import feedback as feedbacks
+from fl_lowrank.defaults import Preset
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.feedback_state.create import (
@@ -157,9 +158,7 @@ class Settings:
             feedback = feedbacks.named(feedback)
         if isinstance(weight_key, _Default):
             weight_key = traits.weight_key(strategy)
-        default_uplink, default_downlink = _select_defaults(
-            who, preset, strategy, feedback
-        )
+        selected = _select_preset(who, preset, strategy, feedback)
 
         # The strategy also decides whether the server needs each client's own update.
         linear, mode = _select_aggregation(
@@ -172,14 +171,14 @@ class Settings:
 
         max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)
         NormLimit(max_norm)  # validates the range
-        uplink = _parse_uplink(uplink, default_uplink, weight_key, exact, personal)
+        uplink = _parse_uplink(uplink, selected, weight_key, exact, personal)
         if isinstance(downlink, Scheduled):
             downlink = str(downlink)
         settings = cls(
             who=who,
             uplink=uplink,
             feedback=feedback,
-            downlink=parse_downlink(downlink, uplink, default_downlink),
+            downlink=parse_downlink(downlink, uplink, selected.downlink),
             auto_downlink=defaults.is_auto(downlink),
             has_default_downlink=defaults.is_auto(downlink)
             or defaults.selects_default_downlink(downlink),
@@ -260,7 +259,7 @@ def _select_aggregation(
 
 def _parse_uplink(
     given: str | Compressor | Uplink | None,
-    default: str,
+    preset: Preset,
     weight_key: str,
     exact: ArraySelection,
     personal: ArraySelection,
@@ -271,18 +270,17 @@ def _parse_uplink(
     if given is None or values.is_none(given, empty=False):
         return None
     return Uplink(
-        parse_scheduled(default if defaults.is_auto(given) else given),
+        parse_scheduled(preset.uplink if defaults.is_auto(given) else given),
         weight_key,
         exact=_parse_patterns(exact),
         personal=_parse_patterns(personal),
         is_default=defaults.is_auto(given),
+        preset=preset,
     )
 
 
-def _select_defaults(
-    who: str, name: str, strategy: object, feedback: Feedback
-) -> tuple[str, str]:
-    """Return the spec strings of the uplink and the downlink that a preset selects."""
+def _select_preset(who: str, name: str, strategy: object, feedback: Feedback) -> Preset:
+    """Return a preset, with its spec strings for the strategy and error feedback."""
     preset = defaults.PRESETS.get(str(name).strip().lower())
     if preset is None:
         names = " or ".join(f'preset="{known}"' for known in defaults.PRESETS)
@@ -292,13 +290,14 @@ def _select_defaults(
         )
         raise SettingError(msg)
     if traits.has_server_optimizer(strategy):
-        return defaults.MOMENTUM_UPLINK, defaults.MOMENTUM_DOWNLINK
+        return preset.with_specs(*preset.protections.with_server_optimizer)
     methods = (
         dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
     )
     if not all(method.has_memory for method in methods):
         # Without a residual, no error is delivered later, so the target stays tight.
-        return defaults.MOMENTUM_UPLINK, preset.downlink
+        uplink = preset.protections.uplink_without_feedback
+        return preset.with_specs(uplink, preset.downlink)
     return preset
 
 

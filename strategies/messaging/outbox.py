@@ -22,6 +22,8 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from ..ledger import Purpose
+from ..precision.targets import UplinkTargets
+from ..precision.uplink import LOSSLESS
 from ..reporting.envelopes import REGISTRATION
 from .in_flight import SentMessage
 from .plain_downlink import Batch, Costs
@@ -104,13 +106,13 @@ class Outbox:
 
         # Adapt both directions to what the app has shown so far.
         observed = state.precision.observe_model(awaited[0].sent, state.ledger)
-        state.uplink = state.precision.adapt_default(state.uplink)
+        targets = state.precision.plan_round(state.uplink, observed, round_)
         state.downlink.configure(state.uplink.exact, observed)
 
         # Requests come last: their deadlines start here, and compression can be slow.
         costs = state.downlink.send(batch, completed_rounds)
         awaited = self._attach_requests(
-            messages, awaited, batch, needs_arrays=needs_arrays
+            messages, awaited, batch, targets, needs_arrays=needs_arrays
         )
         for message, pending in zip(messages, awaited, strict=True):
             self._await_reply(message, pending, counts_as or purpose, costs)
@@ -252,6 +254,7 @@ class Outbox:
         messages: Sequence[Message],
         awaited: Sequence[PendingRequest],
         batch: Batch,
+        targets: UplinkTargets,
         *,
         needs_arrays: bool,
     ) -> list[PendingRequest]:
@@ -272,15 +275,16 @@ class Outbox:
             moments = state.moment_average.attach_requests(
                 batch.messages, by_client, common, state.ledger
             )
+        if trains and state.recovery.uncompressed:
+            targets = replace(targets, spec=LOSSLESS, absence_nmse=None)
         of_round = self.requests.add_round(
-            common, first.round, messages, needs_arrays=needs_arrays
+            common, first.round, messages, targets, needs_arrays=needs_arrays
         )
 
-        tightened = state.precision.explain_uplink(state.uplink)
         completed = []
         for message, pending in zip(messages, awaited, strict=True):
             if pending.bypass is None:
-                request = self.requests.add_client(of_round, pending, message)
+                request = self.requests.add_client(of_round, pending, message, targets)
                 _attach_request(message, request)
                 bypass = self._explain_lossless_updates()
                 pending = replace(
@@ -294,7 +298,7 @@ class Outbox:
                 sent=pending.sent if base is None else base,
                 needs_individual_update=individually,
                 known_masks=state.clients.get_entry(pending.client).masks.by_digest,
-                tightened=tightened,
+                tightened=targets.reason,
             )
             completed.append(pending)
         return completed

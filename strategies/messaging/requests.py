@@ -12,6 +12,7 @@ from flwr.app import Message
 from fl_lowrank import protocol_versions
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
+from fl_lowrank.compressors.allocation.bit_limit import compute_byte_limit
 from fl_lowrank.defaults import DEFAULT_TIMEOUT, MAX_ABSENCE
 from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
@@ -20,7 +21,7 @@ from fl_lowrank.rng import stream
 from fl_lowrank.wire.requests import EVALUATE, TRAIN, Request
 
 from ..incoming.matching import PendingRequest
-from ..precision.uplink import LOSSLESS
+from ..precision.targets import UplinkTargets
 from .run_state import RunState
 
 _NUM_ROUND_SEEDS = 1 << 32
@@ -69,6 +70,7 @@ class RequestBuilder:
         request: Request,
         round_: int,
         messages: Sequence[Message],
+        targets: UplinkTargets,
         *,
         needs_arrays: bool,
     ) -> Request:
@@ -76,10 +78,7 @@ class RequestBuilder:
         state = self.state
         uplink = state.uplink
         trains = request.purpose == TRAIN
-        spec = uplink.codec.at(round_)
-        if trains and state.recovery.uncompressed:
-            spec = LOSSLESS
-        spec = state.precision.adapt_spec(spec, uplink)
+        spec = targets.spec
         request = replace(
             request,
             codec=spec,
@@ -92,7 +91,7 @@ class RequestBuilder:
         if not trains:
             return request
 
-        request = replace(request, default_nmse=uplink.get_default_nmse(round_))
+        request = replace(request, default_nmse=targets.floor_nmse)
         rates = [rate for rate in map(self._read_learning_rate, messages) if rate > 0.0]
         if not rates:
             # Residuals and the step are in units of the rate, so this round skips both.
@@ -110,7 +109,11 @@ class RequestBuilder:
         return replace(request, **step_options)
 
     def add_client(
-        self, request: Request, pending: PendingRequest, message: Message
+        self,
+        request: Request,
+        pending: PendingRequest,
+        message: Message,
+        targets: UplinkTargets,
     ) -> Request:
         """Open a client's request, which acknowledges its last applied update."""
         state = self.state
@@ -120,7 +123,7 @@ class RequestBuilder:
         if state.recovery.exact_model:  # the step-ahead would change the model too
             request = replace(request, feedback=strip_ahead_setting(request.feedback))
         if request.purpose == TRAIN:
-            request = self._add_training(request, pending, message)
+            request = self._add_training(request, pending, message, targets)
         _, serial = request.request_id
         return replace(
             request,
@@ -131,7 +134,11 @@ class RequestBuilder:
         )
 
     def _add_training(
-        self, request: Request, pending: PendingRequest, message: Message
+        self,
+        request: Request,
+        pending: PendingRequest,
+        message: Message,
+        targets: UplinkTargets,
     ) -> Request:
         state = self.state
         client = pending.client
@@ -150,23 +157,21 @@ class RequestBuilder:
         own_rate = self._read_learning_rate(message)
         if own_rate > 0.0:
             request = replace(request, learning_rate=own_rate)
-        # The limit leaves more in the residual, which is of no use after a refactoring.
-        follows_limit = pending.capabilities.supports(protocol_versions.BIT_LIMIT)
-        if follows_limit and not state.precision.refactoring.is_found:
-            layout = pending.sent.layout
-            request = state.uplink.add_bit_limit(request, pending.round, layout)
-        return self._add_absence_target(request, pending)
+        if pending.capabilities.supports(protocol_versions.BIT_LIMIT):
+            numel = sum(t.numel for t in pending.sent.layout.values())
+            if compute_byte_limit(targets.max_bits, numel) is not None:
+                request = replace(request, max_bits=targets.max_bits)
+        return self._add_absence_target(request, pending, targets.absence_nmse)
 
-    def _add_absence_target(self, request: Request, pending: PendingRequest) -> Request:
+    def _add_absence_target(
+        self, request: Request, pending: PendingRequest, nmse: float | None
+    ) -> Request:
         """Keep the error target tight unless the client is likely to return soon."""
         state = self.state
         absence = state.feedback_state.count_absence(pending.client, pending.round)
         is_absent = absence > MAX_ABSENCE
         state.precision.absences.record_request(pending.round, is_absent=is_absent)
-        if pending.round <= MAX_ABSENCE:
-            return request
-        nmse = state.uplink.get_absence_nmse(request.codec)
-        if nmse is None:
+        if nmse is None or pending.round <= MAX_ABSENCE:
             return request
         if is_absent or state.precision.absences.are_common(pending.round):
             return tighten_request(request, nmse)

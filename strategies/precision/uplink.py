@@ -6,19 +6,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
+from typing import Any
 
 from flwr.app import ArrayRecord
 
-from fl_lowrank.compressors.allocation.bit_limit import (
-    MAX_LIMITED_NMSE,
-    compute_byte_limit,
-)
+from fl_lowrank.compat.presets import find_preset
 from fl_lowrank.compressors.combinators.then import walk_compressors
 from fl_lowrank.defaults import (
-    ABSENCE_NMSE,
-    DEFAULT_UPLINK,
-    DEFAULT_UPLINK_BITS,
     PRESETS,
+    Preset,
 )
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
@@ -26,15 +22,12 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import is_exact, split_lossy_and_exact
 from fl_lowrank.model.feedback_setup import configure_feedback
 from fl_lowrank.parsing.patterns import check_names
-from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.plan.facts import IMPLIED_PATTERNS, Patterns
 from fl_lowrank.types import Additive
-from fl_lowrank.wire.payloads import Layout
-from fl_lowrank.wire.requests import Request
 
 #: The compressor of lossless updates.
 LOSSLESS = "identity()"
-_DEFAULT = parse_scheduled(DEFAULT_UPLINK)
 
 
 @dataclass(frozen=True)
@@ -56,6 +49,8 @@ class Uplink:
     is_default : bool
         Whether ``"auto"`` has selected the codec. A spec string that the user has
         written holds as it is, even if its text equals a default.
+    preset : Preset
+        What ``"auto"`` stands for with the run's strategy and error feedback.
     """
 
     codec: Scheduled
@@ -65,6 +60,12 @@ class Uplink:
     metrics_only: bool = False
     names_statistics: bool = False
     is_default: bool = False
+    preset: Preset = PRESETS["default"]
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "preset" not in state and state.get("is_default"):
+            state = state | {"preset": find_preset(str(state["codec"]))}
+        vars(self).update(state)
 
     @property
     def codecs(self) -> tuple[ModelCodec, ...]:
@@ -102,32 +103,6 @@ class Uplink:
         """The settings that select arrays by name."""
         return Patterns(self.exact, self.personal, self.codecs[0].patterns)
 
-    def get_default_nmse(self, round_: int) -> float:
-        """Return `Request.default_nmse` for a round; only "compact" sets it."""
-        if not self.is_default or str(self.codec) != PRESETS["compact"].uplink:
-            return 0.0
-        return _compute_default_nmse(round_)
-
-    def add_bit_limit(self, request: Request, round_: int, model: Layout) -> Request:
-        """Return a train request with the bit limit, if the default needs one."""
-        if not self.is_default or str(self.codec) != DEFAULT_UPLINK:
-            return request
-        numel = sum(t.numel for t in model.values())
-        is_small = compute_byte_limit(DEFAULT_UPLINK_BITS, numel) is None
-        if is_small or _compute_default_nmse(round_) >= MAX_LIMITED_NMSE:
-            return request
-        return replace(request, max_bits=DEFAULT_UPLINK_BITS)
-
-    def get_absence_nmse(self, spec: str) -> float | None:
-        """Return the error target after a long absence, if it tightens ``spec``."""
-        nmse = ABSENCE_NMSE.get(str(self.codec))
-        if not self.is_default or nmse is None:
-            return None
-        shared = ModelCodec(spec).shared_compressor
-        if shared is None or shared.nmse is None or shared.nmse <= nmse:
-            return None
-        return nmse
-
     def add_implied_patterns(self, names: Iterable[str]) -> Uplink:
         """List those of the `IMPLIED_PATTERNS` in ``exact`` that the arrays need."""
         added = _select_implied_patterns(tuple(names), self.patterns)
@@ -164,13 +139,6 @@ class Uplink:
             names_statistics=any(is_exact(n, layout[n].dtype) for n in ruled),
         )
         return uplink, feedback
-
-
-def _compute_default_nmse(round_: int) -> float:
-    default = ModelCodec(_DEFAULT.at(round_)).shared_compressor
-    assert default is not None
-    assert default.nmse is not None
-    return default.nmse
 
 
 @lru_cache(maxsize=8)  # all messages of a run have the same names

@@ -20,7 +20,12 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import legacy_runs as legacy
 from tests.support.downlink_runs import downlink_of
-from tests.support.small_runs import app_of, record_of, run_state_of, train
+from tests.support.small_runs import (
+    app_of,
+    record_of,
+    record_requests,
+    train,
+)
 
 pytestmark = pytest.mark.ci
 
@@ -108,14 +113,15 @@ def test_an_explicit_spec_string_holds_even_if_it_equals_a_default(preset):
 
     def resolve(**settings):
         strategy = Compressed(strategies.FedAvg(fraction_evaluate=0.0), **settings)
-        train(strategy, app_of(shrink), arrays=with_variates, num_nodes=2)
-        state = run_state_of(strategy)
-        assert state.uplink.get_default_nmse(1) == 0.0
-        return [state.uplink.codec, downlink_of(strategy).requirements.spec]
+        grid = LoopbackGrid(app_of(shrink), 2)
+        requests = record_requests(grid)
+        train(strategy, grid=grid, arrays=with_variates)
+        assert requests[-1].default_nmse == 0.0
+        return requests[-1].codec, str(downlink_of(strategy).requirements.spec)
 
-    precise = defaults.VARIATES_UPLINK, defaults.VARIATES_DOWNLINK
-    assert resolve() == [*map(parse_scheduled, precise)]
-    assert resolve(**preset._asdict()) == [*map(parse_scheduled, preset)]
+    assert resolve() == (defaults.VARIATES_UPLINK, defaults.VARIATES_DOWNLINK)
+    written = parse_scheduled(preset.uplink).at(2), preset.downlink
+    assert resolve(**preset._asdict()) == written
 
 
 def test_each_site_may_have_its_own_thread(tmp_path):

@@ -9,7 +9,7 @@ from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from fl_lowrank import ModelCodec, Waterfill
 from fl_lowrank.defaults import DEFAULT_UPLINK
-from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
+from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.protocol_versions import KEPT
@@ -17,6 +17,7 @@ from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.strategies.precision.refactoring import RefactoringDetector
+from fl_lowrank.strategies.precision.targets import choose_targets
 from fl_lowrank.strategies.precision.uplink import Uplink
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, record_of, record_requests, train
@@ -128,9 +129,8 @@ def test_replies_below_the_limit_keep_the_shared_step():
 
 def test_nothing_changes_after_round_20():
     uplink = Uplink(parse_scheduled(DEFAULT_UPLINK), "", (), is_default=True)
-    layout = layout_of({"w": Rng(0).normal(200_000)})
-    assert uplink.add_bit_limit(REQUEST_TEMPLATE, 19, layout).max_bits == 1.0
-    assert uplink.add_bit_limit(REQUEST_TEMPLATE, 21, layout) == REQUEST_TEMPLATE
+    assert choose_targets(uplink, Observations(), 19).max_bits == 1.0
+    assert choose_targets(uplink, Observations(), 21).max_bits == 0.0
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.support.downlink_runs import broadcast_in, downlink_of
-from tests.support.small_runs import app_of, record_of, run_state_of, train
+from tests.support.small_runs import app_of, record_of, record_requests, train
 
 pytestmark = pytest.mark.ci
 
@@ -68,8 +68,10 @@ def test_frozen_arrays_do_not_count_toward_the_size_of_an_update():
 def test_control_variates_tighten_only_the_defaults(second, spec, expected):
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), spec, downlink=spec, seed=0)
     app = app_of(lambda arrays, _: {n: x + 0.01 * NOISE for n, x in arrays.items()})
-    train(strategy, app, arrays=record_of(w=START, c=second), num_rounds=2)
-    assert (str(run_state_of(strategy).uplink.codec) == VARIATES_UPLINK) == expected
+    grid = LoopbackGrid(app, 4)
+    requests = record_requests(grid)
+    train(strategy, grid=grid, arrays=record_of(w=START, c=second), num_rounds=2)
+    assert (requests[-1].codec == VARIATES_UPLINK) == expected
     assert (
         str(downlink_of(strategy).requirements.spec) == VARIATES_DOWNLINK
     ) == expected

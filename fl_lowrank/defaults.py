@@ -32,7 +32,7 @@ DEFAULT_DOWNLINK = (
 #: The defaults for strategies with a server optimizer; the uplink saves at most 40x.
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.02, overall=2.0, updates=1.0)"
-#: What replaces any default once the messages have shown control variates.
+#: The preset "precise", which also replaces the others if there are control variates.
 VARIATES_UPLINK = "waterfill(nmse=0.001)"
 VARIATES_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
 #: The default downlink of releases 0.6 to 0.8: 2% of the model's bytes, or more.
@@ -68,6 +68,10 @@ class Protections(NamedTuple):
         The bits per entry that a large model spends on the error target; 0 for any.
     refinement_floor : str, optional
         An uplink whose error target a refined update need not undercut.
+    switched_on, switched_on_with_optimizer : str
+        What ``downlink=True`` selects, which is never coarser than `DEFAULT_DOWNLINK`.
+    is_strict : bool
+        Whether the downlink forgoes every adaptation that could coarsen its step.
     """
 
     with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
@@ -76,6 +80,11 @@ class Protections(NamedTuple):
     absence_nmse: float = 0.02
     max_bits: float = 0.0
     refinement_floor: str | None = None
+    switched_on: str = DEFAULT_DOWNLINK
+    switched_on_with_optimizer: str = (
+        "waterfill(ratio=0.02, overall=2.0, updates=exponential(0.5, 1.0, rounds=8))"
+    )
+    is_strict: bool = False
 
 
 class Preset(SpecPair):
@@ -89,19 +98,19 @@ class Preset(SpecPair):
         self.protections = Protections(**protections)
         return self
 
-    def with_specs(self, uplink: str, downlink: str) -> Preset:
-        """Return the preset with other spec strings.
+    def with_specs(self, uplink: str, downlink: str, **changes: Any) -> Preset:
+        """Return the preset with other spec strings, and changes to its protections.
 
         The bit limit and the floor were chosen for the former uplink, and so end.
         """
         kept = self.protections._replace(max_bits=0.0, refinement_floor=None)
-        return Preset(uplink, downlink, **kept._asdict())
+        return Preset(uplink, downlink, **kept._asdict() | changes)
 
 
 #: The values of the setting ``preset``. Only "compact" keeps relaxing after round 20: a
 #: downlink step of 3.5 updates already raises the worst client's loss by up to 2%.
-#: A server optimizer overrides either: with smaller messages, a short run with momentum
-#: loses three to four points.
+#: A server optimizer overrides the first two: with smaller messages, a short run with
+#: momentum loses three to four points. Nothing makes "precise" coarser.
 PRESETS = {
     "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK, max_bits=DEFAULT_UPLINK_BITS),
     "compact": Preset(
@@ -111,6 +120,15 @@ PRESETS = {
         "updates=exponential(1.2, 8.0, rounds=25))",
         absence_nmse=0.1,
         refinement_floor=DEFAULT_UPLINK,
+    ),
+    "precise": Preset(
+        VARIATES_UPLINK,
+        VARIATES_DOWNLINK,
+        with_server_optimizer=SpecPair(VARIATES_UPLINK, VARIATES_DOWNLINK),
+        uplink_without_feedback=VARIATES_UPLINK,
+        switched_on=VARIATES_DOWNLINK,
+        switched_on_with_optimizer=VARIATES_DOWNLINK,
+        is_strict=True,
     ),
 }
 

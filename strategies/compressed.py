@@ -129,12 +129,10 @@ class Compressed(Strategy):
         ``"topk(fraction=0.01)"``, rules by array name (see `fl_lowrank.ModelCodec`), or
         a compressor object. Its parameters may follow schedules, as in
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
-        ``"auto"`` compresses up to 100x, within an error target that relaxes over 20
-        rounds. From a client's second update on, a bit limit lets a large model spend
-        only about one bit per entry on that target. With server momentum or an adaptive
-        server optimizer, which amplify compression errors, and without error feedback,
-        the target stays tight and has no bit limit. The same holds for a client that
-        has long been absent, or has no state.
+        ``"auto"`` selects the compressor of ``preset``, which by default compresses up
+        to 100x within an error target, and tightens that target where an app needs it.
+        A written spec string holds as written, but a rule may keep the preset, as in
+        ``"head.*: f16(); *: auto"``.
         ``"identity()"`` sends updates losslessly. ``None`` or ``"none"`` leaves all
         messages as in plain Flower, and only counts their bytes.
     feedback : str
@@ -148,15 +146,15 @@ class Compressed(Strategy):
     downlink : bool, str or Compressor, optional
         The compressor of the global model's deltas, in the same forms as ``uplink``.
         ``True`` and ``"auto"`` select a quantization step that follows the clients'
-        updates. ``"auto"`` is more precise with a server optimizer, and off for a model
-        below 16 kB or a lossless uplink.
+        updates. ``"auto"`` is off for a model below 16 kB or a lossless uplink.
+        ``True`` is always on, and never coarser than the default preset.
         ``None``, ``False``, ``"none"`` and ``"identity()"`` turn it off. For clients to
         train exactly the global model, also set ``feedback="ef(ahead=0)"``.
     preset : str
         What ``"auto"`` selects in both directions. ``"default"`` puts accuracy first.
         ``"compact"`` sends fewer bytes, most of all in fine-tuning, and trains a little
-        more slowly. It changes nothing with a server optimizer, and only the downlink
-        without error feedback.
+        more slowly. ``"precise"`` sends more bytes, for apps that lose accuracy with
+        the default.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that

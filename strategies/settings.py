@@ -23,10 +23,12 @@ from fl_lowrank.feedback_state.create import (
 from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.parsing import values
 from fl_lowrank.parsing.names import split_names
+from fl_lowrank.parsing.rules import resolve_auto
 from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 
 from .inner import traits
+from .precision.auto_rules import parse_auto
 from .precision.downlink_setting import parse_downlink
 from .precision.uplink import Uplink
 
@@ -80,6 +82,10 @@ class Settings:
         Whether the server optimizer is FedAdam or a relative.
     has_clipping_defaults : bool
         Whether a default has been replaced, because clients clip their updates.
+    is_clipped : bool
+        Whether the strategy relies on client-side clipping.
+    variates_downlink : Scheduled, optional
+        What replaces a default downlink once the messages show control variates.
     """
 
     who: str
@@ -105,6 +111,8 @@ class Settings:
     has_adaptive_optimizer: bool
     is_private: bool
     has_clipping_defaults: bool
+    is_clipped: bool = False
+    variates_downlink: Scheduled | None = None
 
     @classmethod
     def parse(
@@ -147,13 +155,14 @@ class Settings:
         """
         # The strategy decides what the defaults stand for.
         has_clipping_defaults = False
-        if traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS):
-            if defaults.is_auto(uplink):
-                uplink = _CLIPPED_UPLINK
-                has_clipping_defaults = True
-            if isinstance(feedback, _Default) and uplink is not None:
-                feedback = "plain"  # a residual could exceed the clipping norm
-                has_clipping_defaults = True
+        is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
+        if is_clipped and isinstance(uplink, str):
+            safe = resolve_auto(uplink, _CLIPPED_UPLINK)
+            has_clipping_defaults = safe is not None
+            uplink = safe or uplink
+        if is_clipped and isinstance(feedback, _Default) and uplink is not None:
+            feedback = "plain"  # a residual could exceed the clipping norm
+            has_clipping_defaults = True
         if not isinstance(feedback, Feedback):
             feedback = feedbacks.named(feedback)
         if isinstance(weight_key, _Default):
@@ -174,14 +183,14 @@ class Settings:
         uplink = _parse_uplink(uplink, selected, weight_key, exact, personal)
         if isinstance(downlink, Scheduled):
             downlink = str(downlink)
+        downlink_spec, variates_downlink = parse_downlink(downlink, uplink, selected)
         settings = cls(
             who=who,
             uplink=uplink,
             feedback=feedback,
-            downlink=parse_downlink(downlink, uplink, selected.downlink),
+            downlink=downlink_spec,
             auto_downlink=defaults.is_auto(downlink),
-            has_default_downlink=defaults.is_auto(downlink)
-            or defaults.selects_default_downlink(downlink),
+            has_default_downlink=variates_downlink is not None,
             scale_key=scale_key,
             linear=linear,
             seed=values.parse_optional(values.parse_int, who, "seed", seed),
@@ -201,6 +210,8 @@ class Settings:
             has_adaptive_optimizer=traits.has_adaptive_optimizer(strategy),
             is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
             has_clipping_defaults=has_clipping_defaults,
+            is_clipped=is_clipped,
+            variates_downlink=variates_downlink,
         )
         settings._check_strategy(strategy, wraps_grid=wraps_grid)
         return settings
@@ -269,13 +280,15 @@ def _parse_uplink(
         return given
     if given is None or values.is_none(given, empty=False):
         return None
+    default = parse_auto(given, preset.uplink) if isinstance(given, str) else None
     return Uplink(
-        parse_scheduled(preset.uplink if defaults.is_auto(given) else given),
+        default or parse_scheduled(given),
         weight_key,
         exact=_parse_patterns(exact),
         personal=_parse_patterns(personal),
-        is_default=defaults.is_auto(given),
+        is_default=default is not None,
         preset=preset,
+        auto_text=str(given),
     )
 
 
@@ -290,7 +303,11 @@ def _select_preset(who: str, name: str, strategy: object, feedback: Feedback) ->
         )
         raise SettingError(msg)
     if traits.has_server_optimizer(strategy):
-        return preset.with_specs(*preset.protections.with_server_optimizer)
+        protections = preset.protections
+        return preset.with_specs(
+            *protections.with_server_optimizer,
+            switched_on=protections.switched_on_with_optimizer,
+        )
     methods = (
         dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
     )

@@ -11,7 +11,7 @@ import math
 import sys
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from statistics import median
 
 from ..compat.compressors import downgrade_downlink_spec
@@ -95,6 +95,10 @@ class Requirements:
         Whether the strategy may move the model further than the updates do.
     has_adaptive_optimizer : bool
         Whether it moves the model however small the updates are, as FedAdam does.
+    is_strict : bool
+        Whether neither the strategy nor the app may lead to a coarser step.
+    for_variates : Scheduled, optional
+        What replaces a default for control variates, if not `VARIATES_DOWNLINK`.
     """
 
     setting: Scheduled
@@ -102,12 +106,14 @@ class Requirements:
     has_server_optimizer: bool = False
     has_adaptive_optimizer: bool = False
     observed: Observations = field(default_factory=Observations)
+    is_strict: bool = False
+    for_variates: Scheduled | None = None
 
     @cached_property
     def spec(self) -> Scheduled:
         """The setting, or what replaces a default for control variates."""
         if self.is_default and self.observed.has_variates:
-            return parse_scheduled(VARIATES_DOWNLINK)
+            return self.for_variates or parse_scheduled(VARIATES_DOWNLINK)
         return self.setting
 
     @property
@@ -126,9 +132,7 @@ class Requirements:
             if self.observed.is_refactored:
                 return Reason.REFACTORED
             return Reason.RESHAPED_REPLIES
-        if self.is_default and self.observed.has_variates:
-            return Reason.VARIATES
-        return None
+        return Reason.VARIATES if self.spec != self.setting else None
 
     def create_codec(self, target: Target) -> ModelCodec:
         """Return the codec for a model, before a step has been chosen."""
@@ -140,9 +144,16 @@ class Requirements:
             apart=[record.prefix for record in target.model.records if record.prefix],
         )
         codec = codec.with_scaled_ratios(self.observed.ratio_factor)
-        if self.max_nmse is not None:
-            codec = codec.with_error_limit(self.max_nmse)
-        return codec
+        if self.max_nmse is None:
+            return codec
+        if self.is_strict:  # the limit alone would replace the step
+            codec = codec.with_compressors(partial(_refine_step, nmse=self.max_nmse))
+        return codec.with_error_limit(self.max_nmse)
+
+    @property
+    def follows_moves(self) -> bool:
+        """Whether the step may grow with the model's change, beyond the updates."""
+        return self.has_adaptive_optimizer and self.is_default and not self.is_strict
 
     def estimate_update_rms(
         self, codec: ModelCodec, sizes: Collection[float], *, sends_evaluations: bool
@@ -158,7 +169,7 @@ class Requirements:
             # The size then only serves to notice jumps, which an optimizer would mimic.
             return None if self.has_server_optimizer else median(sizes)
         # With a server optimizer, the default step is finer already.
-        if sends_evaluations and not self.has_server_optimizer:
+        if sends_evaluations and (self.is_strict or not self.has_server_optimizer):
             return median(sizes) * _EVALUATION_FACTOR
         return median(sizes)
 
@@ -237,7 +248,7 @@ def choose_precision(
         move_rms, model_rms = _measure_rms(target, moves, moved)
         if update_rms is None:
             round_rms = move_rms / num_rounds
-        elif requirements.has_adaptive_optimizer and requirements.is_default:
+        elif requirements.follows_moves:
             round_rms = max(update_rms, move_rms / num_rounds)
         else:
             round_rms = update_rms
@@ -293,6 +304,15 @@ def exceeds_error(spec: Scheduled, max_nmse: float) -> bool:
 def compute_rounding_error(numel: int, step: float) -> float:
     """Return the expected squared error of entries that are rounded to a step."""
     return numel * step * step / 12.0
+
+
+def _refine_step(compressor: Compressor, nmse: float) -> Compressor:
+    """Let a step that follows the updates also keep the error below ``nmse``."""
+    if isinstance(compressor, Waterfill) and compressor.updates and compressor.overall:
+        # Rounding to this fraction of the delta causes three quarters of that error.
+        overall = min(compressor.overall, 3.0 * math.sqrt(nmse))
+        return replace(compressor, overall=overall)
+    return compressor
 
 
 def _soften_size_limit(compressor: Compressor) -> Compressor:

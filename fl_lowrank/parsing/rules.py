@@ -32,6 +32,8 @@ MAX_RULES = 256
 #: pattern "".
 Trees: TypeAlias = tuple[tuple[str, object], ...]
 
+_AUTO = "auto"
+
 #: Matches a ``[...]`` set, which is kept, or a character that would end a pattern,
 #: which is replaced by the wildcard ``?``.
 _SPECIAL = re.compile(r"\[[^\]]{0,99}\]|[,:;=\"']|(?<=\s)#")
@@ -109,6 +111,44 @@ def _trees_of(text: str) -> Trees:
     example = "topk(fraction=0.01) >> natural()"
     parser = Parser(text, COMPRESSORS, "compressor", example)
     return read_rules(parser, parser.chain, "compressor")
+
+
+def resolve_auto(text: str, default: str) -> str | None:
+    """Put a compressor in place of each rule's ``auto``; None if there is no such rule.
+
+    ``default`` is a bare compressor or a single rule, and may follow a schedule. It is
+    returned as it is for a bare ``auto``.
+
+    Raises
+    ------
+    SpecError
+        If the spec string is invalid.
+
+    Examples
+    --------
+    >>> resolve_auto("head.*: f16(); *: auto", "topk(k=9)")
+    'head.*: f16(); *: topk(k=9)'
+    """
+    if text.strip().lower() == _AUTO:
+        return default
+    if _AUTO not in text.lower():
+        return None
+    plugins.load()
+    parser = Parser(text, COMPRESSORS, "compressor", "head.*: f16(); *: auto")
+
+    def read_compressor() -> object:
+        if parser.peek()[1].strip("\"'").lower() != _AUTO:
+            return parser.chain()
+        parser.accept(parser.peek()[0])
+        return _AUTO
+
+    trees = read_rules(parser, read_compressor, "compressor")
+    if not any(tree is _AUTO for _, tree in trees):
+        return None
+    if not trees[0][0]:
+        return default
+    ((_, selected),) = trees_of(default)
+    return "; ".join(f"{p}: {selected if t is _AUTO else t}" for p, t in trees)
 
 
 def read_rules(parser: Parser, read: Callable[[], object], what: str) -> Trees:

@@ -17,11 +17,13 @@ from fl_lowrank.flower.internals import log, make_message
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire.payloads import Layout
 from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest, read_refusal_reason
 from ..ledger import Purpose
+from ..precision import written_specs
 from ..precision.targets import UplinkTargets
 from ..precision.uplink import LOSSLESS
 from ..reporting.envelopes import REGISTRATION
@@ -108,6 +110,8 @@ class Outbox:
         observed = state.precision.observe_model(awaited[0].sent, state.ledger)
         targets = state.precision.plan_round(state.uplink, observed, round_)
         state.downlink.configure(state.uplink.exact, observed)
+        if purpose == "train":
+            self._warn_of_written_specs(awaited[0].sent.layout, round_)
 
         # Requests come last: their deadlines start here, and compression can be slow.
         costs = state.downlink.send(batch, completed_rounds)
@@ -117,6 +121,15 @@ class Outbox:
         for message, pending in zip(messages, awaited, strict=True):
             self._await_reply(message, pending, counts_as or purpose, costs)
         return awaited
+
+    def _warn_of_written_specs(self, model: Layout, round_: int) -> None:
+        """Warn if the app needs a protection that the user's spec strings lack."""
+        state = self.state
+        arguments = state.advice, state.settings, state.uplink, model, round_
+        if state.precision.has_variates:
+            written_specs.warn_of_variates(*arguments)
+        if state.precision.absences.are_common(round_):
+            written_specs.warn_of_absences(*arguments)
 
     def count_messages(
         self,

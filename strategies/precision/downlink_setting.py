@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fl_lowrank import feedback as feedbacks
-from fl_lowrank.defaults import is_auto, resolve_downlink_setting
+from fl_lowrank.defaults import (
+    AUTO,
+    Preset,
+    is_auto,
+    resolve_downlink_setting,
+    selects_default_downlink,
+)
 from fl_lowrank.errors import SettingError
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
@@ -14,15 +20,17 @@ from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.types import Compressor
 from fl_lowrank.wire.payloads import Layout
 
+from .auto_rules import parse_auto
 from .uplink import Uplink
 
 
 def parse_downlink(
-    text: str | Compressor | bool | None, uplink: Uplink | None, default: str
-) -> Scheduled | None:
-    """Parse the downlink's compressor; return None if models are sent uncompressed.
+    text: str | Compressor | bool | None, uplink: Uplink | None, preset: Preset
+) -> tuple[Scheduled | None, Scheduled | None]:
+    """Parse the downlink's compressor, and what replaces it for control variates.
 
-    ``"auto"`` selects ``default`` if the uplink is lossy.
+    The first is None if models are sent uncompressed, and the second if the user has
+    written the compressor. ``"auto"`` selects the preset's if the uplink is lossy.
 
     Raises
     ------
@@ -30,19 +38,28 @@ def parse_downlink(
         If there is no uplink. Clients then receive no requests, which the downlink
         needs.
     """
-    if is_auto(text):
-        text = None if uplink is None or uplink.is_lossless else default
+    if is_auto(text) and (uplink is None or uplink.is_lossless):
+        return None, None
+    default = preset.downlink
+    if selects_default_downlink(text):
+        text, default = AUTO, preset.protections.switched_on
     text = resolve_downlink_setting(text)
-    codec = None if text is None else parse_scheduled(text)
-    if codec is None or all(ModelCodec(text).is_lossless for text in codec.texts):
-        return None
+    if text is None:
+        return None, None
+    codec = for_variates = None
+    if isinstance(text, str):
+        codec = parse_auto(text, default)
+        for_variates = parse_auto(text, preset.protections.with_variates.downlink)
+    codec = codec or parse_scheduled(text)
+    if all(ModelCodec(text).is_lossless for text in codec.texts):
+        return None, None
     if uplink is None:
         msg = (
             f'Compressed: downlink="{codec}" needs an uplink, since uplink=None leaves '
             'all messages untouched; use uplink="identity()"'
         )
         raise SettingError(msg)
-    return codec
+    return codec, for_variates
 
 
 def check_codec(codec: Scheduled, layout: Layout, exact: Sequence[str]) -> None:

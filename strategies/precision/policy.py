@@ -84,7 +84,7 @@ class PrecisionPolicy:
     ) -> UplinkTargets:
         """Return the targets of a round's updates, and log why they are tight."""
         targets = choose_targets(uplink, observed, round_)
-        if observed.has_variates and uplink.is_default:
+        if targets.reason is Reason.VARIATES:
             self.advice.explain_variates()
         if targets.reason is Reason.REFACTORED:
             self.advice.explain_refactoring()

@@ -15,6 +15,7 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
 
+from .auto_rules import parse_auto
 from .uplink import Uplink
 
 _parse_cached = lru_cache(maxsize=8)(parse_scheduled)
@@ -52,11 +53,13 @@ def choose_targets(
     preset, setting, reason = uplink.preset, uplink.codec, None
     if uplink.is_default and observed.has_variates:
         preset = preset.with_specs(*preset.protections.with_variates)
-        setting, reason = _parse_cached(preset.uplink), Reason.VARIATES
+        setting = parse_auto(uplink.auto_text, preset.uplink) or setting
+        if setting != uplink.codec:
+            reason = Reason.VARIATES
 
     # These two changes also apply to a spec string that the user has written.
     spec = setting.at(round_)
-    if observed.is_refactored and uplink.has_error_target:
+    if observed.is_refactored and _read_nmse(spec):
         limited = str(ModelCodec(spec).with_error_limit(REFACTORED_NMSE))
         if limited != spec:
             spec, reason = limited, Reason.REFACTORED

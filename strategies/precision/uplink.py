@@ -13,6 +13,7 @@ from flwr.app import ArrayRecord
 from fl_lowrank.compat.presets import find_preset
 from fl_lowrank.compressors.combinators.then import walk_compressors
 from fl_lowrank.defaults import (
+    AUTO,
     PRESETS,
     Preset,
 )
@@ -47,10 +48,12 @@ class Uplink:
     names_statistics : bool
         Whether a rule names running statistics, which are then compressed.
     is_default : bool
-        Whether ``"auto"`` has selected the codec. A spec string that the user has
-        written holds as it is, even if its text equals a default.
+        Whether ``auto`` has selected the codec, or that of some rules. A spec string
+        that the user has written holds as it is, even if its text equals a default.
     preset : Preset
         What ``"auto"`` stands for with the run's strategy and error feedback.
+    auto_text : str
+        With ``is_default``, the setting before ``auto`` was resolved.
     """
 
     codec: Scheduled
@@ -61,6 +64,7 @@ class Uplink:
     names_statistics: bool = False
     is_default: bool = False
     preset: Preset = PRESETS["default"]
+    auto_text: str = AUTO
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "preset" not in state and state.get("is_default"):
@@ -84,7 +88,7 @@ class Uplink:
 
     @property
     def has_error_target(self) -> bool:
-        """Whether the compressor has an error target, and not only a size target."""
+        """Whether the first round has an error target, and not only a size target."""
         common = self.codecs[0].shared_compressor
         return common is not None and common.nmse is not None
 

@@ -46,7 +46,8 @@ _CLIPPED = (
 )
 _CLIPPING_DEFAULTS = (
     "%s: the strategy relies on client-side clipping, so this run uses "
-    'feedback="plain" and uplink="%s", which cannot lengthen an update'
+    'feedback="plain" and uplink="%s", which cannot lengthen an update. The preset '
+    "applies only to the downlink"
 )
 _EXCEEDED_LIMIT = (
     "%s: a message on the {} takes %s bytes, although budget() allows %s: %s. The "
@@ -134,6 +135,10 @@ class Advice:
             self._logged.add(text + kind)
             log(level, text, self.who, *arguments)
 
+    def has_logged(self, text: str) -> bool:
+        """Return whether `warn_once` has logged a template."""
+        return text in self._logged
+
     def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
         """Warn if the byte budget is so small that it slows down training."""
         used = codec.shared_compressor
@@ -143,7 +148,7 @@ class Advice:
 
     def warn_of_error_floor(self, answer: ParsedReply) -> None:
         """Warn if classic error feedback keeps the model from converging."""
-        if _ERROR_FLOOR in self._logged:
+        if self.has_logged(_ERROR_FLOOR):
             return
         pending = answer.pending
         if not isinstance(named(pending.request.feedback), EF):

@@ -266,11 +266,14 @@ class Run:
             return PlainDownlink()  # the run continues as it began
         exact = self.state.uplink.exact
         check_codec(settings.downlink, layout_of_views(views_of(initial)), exact)
+        protections = self.state.uplink.preset.protections
         requirements = Requirements(
             settings.downlink,
             is_default=settings.has_default_downlink,
             has_server_optimizer=settings.has_server_optimizer,
             has_adaptive_optimizer=settings.has_adaptive_optimizer,
+            is_strict=settings.has_default_downlink and protections.is_strict,
+            for_variates=settings.variates_downlink,
         )
         references = ReferenceView(self.state.clients)
         server = Downlink(

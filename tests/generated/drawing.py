@@ -65,7 +65,7 @@ _APPS = st.builds(
         weight=3,
     ),
     downlink=_choose(None, True, True, "auto", "f16()", "topk(fraction=0.3)", weight=2),
-    preset=_choose("default", "compact", weight=2),
+    preset=_choose("default", "compact", "precise", weight=3),
     replays=_choose("auto", True, True, False, weight=2),
     polls=st.booleans(),
     feedback=_choose(

@@ -89,7 +89,9 @@ def _find_uplink_target(app: App, round_: int) -> Target:
     if app.uplink != "auto":
         return TARGETS[app.uplink]
     is_strict = app.strategy in OPTIMIZERS or app.feedback == "plain"
-    spec = MOMENTUM_UPLINK if is_strict else PRESETS[app.preset].uplink
+    spec = PRESETS[app.preset].uplink
+    if is_strict and app.preset != "precise":
+        spec = MOMENTUM_UPLINK
     pairs = re.findall(r"(nmse|ratio)=([^,)]+)", parse_scheduled(spec).at(round_))
     return Target(**{name: float(value) for name, value in pairs})
 
@@ -174,7 +176,7 @@ def _find_default_step(
     if app.strategy == "FedAdam" and last is not None:  # it may outrun the updates
         move = _compute_rms(call.sent, last.sent) / max(call.round - last.round, 1)
         typical = max(typical, move)
-    is_strict = app.downlink == "auto" and app.strategy in OPTIMIZERS
+    is_strict = app.strategy in OPTIMIZERS and app.preset != "precise"
     spec = MOMENTUM_DOWNLINK if is_strict else PRESETS[app.preset].downlink
     (factor,) = re.findall(r"updates=([^,)]+)", parse_scheduled(spec).at(version))
     return float(factor) * typical

@@ -59,7 +59,7 @@ def test_simulations_take_a_preset() -> None:
 def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:
     strategy = Compressed(FedAvg(), seed=0)
     strategy.preset = "compact"
-    with pytest.raises(SettingError, match="or preset=\"compact\", found 'small'"):
+    with pytest.raises(SettingError, match="or preset=\"precise\", found 'small'"):
         strategy.preset = "small"
     assert strategy.preset == "compact"
     assert str(strategy.downlink) == PRESETS["compact"].downlink

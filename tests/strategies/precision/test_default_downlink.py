@@ -79,7 +79,6 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
         (FedYogi, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (DiLoCo, {}, MOMENTUM_UPLINK, MOMENTUM_DOWNLINK),
         (WITH_MOMENTUM, {"uplink": "topk(k=9)"}, "topk(k=9)", MOMENTUM_DOWNLINK),
-        (WITH_MOMENTUM, {"downlink": True}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
         (FedAvg, {"feedback": "plain"}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
         (FedAvg, {"feedback": "w: plain; *: ef"}, MOMENTUM_UPLINK, DEFAULT_DOWNLINK),
         (FedAvg, {"feedback": "ef21"}, DEFAULT_UPLINK, DEFAULT_DOWNLINK),

@@ -17,12 +17,14 @@ from .storage import ContextHome, FileHome
 
 if TYPE_CHECKING:
     from .consensus import ConsensusMod
+    from .model_gradient import build_gradient_fn
     from .moments import load_moments, moments_of
 else:
     __getattr__ = import_on_use(
         __name__,
         {
             "ConsensusMod": ".consensus:ConsensusMod",
+            "build_gradient_fn": ".model_gradient:build_gradient_fn",
             "load_moments": ".moments:load_moments",
             "moments_of": ".moments:moments_of",
         },
@@ -34,6 +36,7 @@ __all__ = [
     "ConsensusMod",
     "ContextHome",
     "FileHome",
+    "build_gradient_fn",
     "load_moments",
     "moments_of",
 ]

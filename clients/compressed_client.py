@@ -65,7 +65,7 @@ class CompressedClient(ClientWithMod):
         Where the residual is stored; see `CompressionMod`. With an absolute path and a
         ``name``, the residual survives a restart of the process.
     **options
-        Other arguments of `CompressionMod`, such as ``initial_arrays``.
+        Other arguments of `CompressionMod`, such as ``initial_arrays`` or ``gradient``.
 
     Raises
     ------

@@ -9,14 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from logging import WARNING
 from typing import TypeAlias
 
 import torch
 from flwr.app import Context, Message
 from torch import Tensor
 
-from fl_lowrank.errors import SettingError
+from fl_lowrank.errors import InputError, SettingError, log
 from fl_lowrank.flower.arrays import copy_to_tensors
+from fl_lowrank.model.lazy import select
+from fl_lowrank.model.survey import survey_update
+from fl_lowrank.plan.rules import Mode
 from fl_lowrank.runtime.default_device import device_of_app
 from fl_lowrank.types import Importance, State
 
@@ -25,7 +29,7 @@ from .model_delta import TrainingResult
 #: The user's function: takes parameters, request and context; returns gradients by
 #: name.
 GradientFn: TypeAlias = Callable[
-    [dict[str, Tensor], Message, Context], Mapping[str, Tensor]
+    [dict[str, Tensor], Message, Context], Mapping[str, Tensor | None]
 ]
 
 
@@ -61,15 +65,28 @@ class ImportanceUpdater:
             msg = (
                 f"{next(iter(self.needs))!r} is compressed with importance weights, "
                 "which need the gradient of the local loss; write "
-                "CompressionMod(gradient=fn) in the ClientApp's mods, where "
-                "fn(parameters, message, context) returns the gradients by name"
+                "CompressionMod(gradient=fn) or CompressedClient(client, gradient=fn), "
+                "with fn = fl_lowrank.clients.build_gradient_fn(model, loss_fn)"
             )
             raise SettingError(msg)
 
-    def _gradient_at(self, parameters: dict[str, Tensor]) -> Mapping[str, Tensor]:
+    def _call_gradient(self, arrays: dict[str, Tensor]) -> Mapping[str, Tensor | None]:
+        """Call the user's function, and turn its exception into a refusal.
+
+        The server would take any other exception for a failure of training, and suspect
+        the compressed model.
+        """
         assert self.gradient is not None
-        with device_of_app():
-            return self.gradient(parameters, self.message, self.context)
+        try:
+            with device_of_app():
+                return self.gradient(arrays, self.message, self.context)
+        except Exception as error:
+            log(WARNING, "Traceback of the gradient function:", exc_info=error)
+            msg = (
+                "the gradient function for importance weights raised "
+                f"{type(error).__name__}: {error}"
+            )
+            raise InputError(msg) from error
 
     def refresh_weights(
         self,
@@ -97,14 +114,25 @@ class ImportanceUpdater:
         Raises
         ------
         InputError
-            If the user's function returns no usable gradients.
+            If the user's function raises, or returns no usable gradients.
         """
         from fl_lowrank.research.importance import solve
 
+        compressed = [
+            name
+            for name in to_send
+            if name in self.needs and trained.plans[name].mode is Mode.COMPRESSED
+        ]
+        # Frozen and repeated tensors never reach their compressor, whose state would
+        # stay due in every round.
+        zeros, _, tied = survey_update(
+            select(to_send, compressed), with_norms=False, with_ties=True
+        )
+        unused = {*zeros, *tied}
         due = {
-            name: where
-            for name, where in self.needs.items()
-            if name in to_send and _is_due(state, where, to_send[name])
+            name: self.needs[name]
+            for name in compressed
+            if name not in unused and _is_due(state, self.needs[name], to_send[name])
         }
         if not due:
             return state
@@ -115,7 +143,7 @@ class ImportanceUpdater:
         factor = trained.factor
         for name, value in to_send.items():
             at[name] = at[name] + known.get(name, 0.0) / factor
-            if name not in due:
+            if tied.get(name, name) not in due:
                 at[name] = at[name] + value / factor
         start = {
             name: state[where.weights].reshape(to_send[name].shape)
@@ -123,10 +151,17 @@ class ImportanceUpdater:
             if where.weights in state
             and state[where.weights].numel() == to_send[name].numel()
         }
+
+        def compute_gradients(arrays: dict[str, Tensor]) -> Mapping[str, Tensor | None]:
+            for name, first in tied.items():
+                if first in due:  # the server applies one update to both
+                    arrays[name] = arrays[first] + (at[name] - at[first])
+            return self._call_gradient(arrays)
+
         solution = solve(
             at,
             {name: to_send[name] / factor for name in due},
-            self._gradient_at,
+            compute_gradients,
             start=start,
             num_gradients=max(where.steps for where in due.values()),
         )

@@ -255,7 +255,9 @@ def test_missing_gradient_function_gives_an_error_reply_with_advice() -> None:
 @pytest.mark.parametrize(
     ("bad", "reason"),
     [
-        (lambda p: {"b": p["b"]}, "for 'w', found nothing"),
+        (lambda p: {"0": p["w"]}, "names ['w', 'b', 'n.running_mean'], found ['0']"),
+        (lambda p: None, "found a NoneType"),
+        (lambda p: p["v"], "function for importance weights raised KeyError: 'v'"),
         (lambda p: {"w": p["w"].T}, r"shape (8, 5) for 'w', found (5, 8)"),
         (lambda p: {"w": p["w"] / 0.0}, "NaN or infinity"),
     ],
@@ -274,6 +276,22 @@ def test_invalid_gradient_leaves_the_state_unchanged(
     assert to_bytes(client.memory) == before
     client.function = quadratic
     assert not client.serve(codec, "ef", applied=reply.update_id).has_error()
+
+
+@pytest.mark.parametrize("rest", [{}, {"w": None}])
+def test_array_without_a_gradient_returns_to_unit_weights(rest: Tensors) -> None:
+    client = Client()
+    codec = MD.replace("refresh=3", "refresh=1")
+    client.serve(codec)
+    client.function = lambda p: {"b": p["b"], **rest}
+    assert num_gradients(client.serve(codec)) == 1
+    assert torch.equal(client.memory.state["w/weights"], torch.ones(40))
+
+
+def test_gradient_function_gets_the_arrays_in_the_order_of_the_model() -> None:
+    client = Client()
+    client.serve()
+    assert all(list(at) == list(BEFORE) for at in client.gradient_points)
 
 
 def test_state_reset_discards_importance_weights() -> None:
@@ -331,7 +349,7 @@ def test_a_federation_learns_and_counts_its_gradients() -> None:
     app = quadratic_app([CompressionMod(gradient=gradient_of_partition)])
     with logged() as lines:
         result = train(strategy, app, num_rounds=3)
-    assert sum("for 'w', found nothing" in line for line in lines) == 3  # client 0
+    assert sum("names ['w'], found []" in line for line in lines) == 3  # client 0
     rows = strategy.ledger.rounds()
     assert [row["num_replies"] for row in rows] == [3, 3, 3]
     assert [row["extra_gradients"] for row in rows] == [12, 0, 12]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -15,11 +16,13 @@ from ...types import Tensors
 from .domains import Domain, Simplex
 
 #: Maps parameters by name to the gradients of the loss, under the same names.
-Gradient: TypeAlias = Callable[[dict[str, Tensor]], Tensors]
+Gradient: TypeAlias = Callable[[dict[str, Tensor]], Mapping[str, Tensor | None]]
 
 #: Step size multipliers for a block after a trial: the trial was accepted; it was
 #: accepted although this block overshot; it was rejected and this block overshot.
 GROW, SHRINK, REJECT = 2.0, 0.5, 0.25
+#: Most names that an error message lists.
+_MAX_NAMES = 6
 
 
 @dataclass(frozen=True)
@@ -57,8 +60,9 @@ def solve(
     step : Mapping
         The unweighted update u, by name.
     gradient : callable
-        Returns grad f at a dict like ``x``, for at least the names in ``step``. All
-        calls must evaluate the same function, so use one fixed batch.
+        Returns grad f by name, at a dict with the names and the order of ``x``. A
+        tensor whose gradient is missing or None keeps unit weights. All calls must
+        evaluate the same function, so use one fixed batch.
     domain : Domain, optional
         Feasible set. Defaults to `Simplex`, whose weights sum to the number of entries.
     start : Mapping, optional
@@ -78,7 +82,8 @@ def solve(
     Raises
     ------
     InputError
-        If a gradient is missing, has the wrong shape, or is not finite at the start.
+        If no parameter has a gradient, or if a gradient has the wrong shape or is not
+        finite at the start.
     """
     if num_gradients < 2:
         msg = f"solve: expected num_gradients of at least 2, found {num_gradients}"
@@ -100,19 +105,18 @@ class _Solver:
     ) -> None:
         self.x, self.gradient, self.domain = x, gradient, domain
         self.step = {n: u.detach().to(working_dtype(u.dtype)) for n, u in step.items()}
-        names = [name for name, u in self.step.items() if u.numel()]
-        self.blocks = [[name] for name in names] if per_tensor else [names]
-        self.blocks = [block for block in self.blocks if block]
+        self.per_tensor = per_tensor
+        self.blocks = self._form_blocks(n for n, u in self.step.items() if u.numel())
+
+    def _form_blocks(self, names: Iterable[str]) -> list[list[str]]:
+        blocks = [[name] for name in names] if self.per_tensor else [list(names)]
+        return [block for block in blocks if block]
 
     def run(self, start: Tensors, budget: int) -> Solution:
         """Iterate until the gradient budget is spent or the weights stop changing."""
         domain = self.domain
-        points = [domain.enter(block) for block in self._concatenate_blocks(start)]
-        slopes = self._block_gradients(points)
+        points, slopes = self._start(start)
         spent = 1
-        if not all(bool(torch.isfinite(s).all()) for s in slopes):
-            msg = "solve: the gradient function returned NaN or infinity at the start"
-            raise InputError(msg)
         etas = [domain.first_eta(s) for s in slopes]
         while spent < budget:
             trial = [
@@ -125,7 +129,7 @@ class _Solver:
             ]
             if not any(bool(move.any()) for move in moves):
                 break
-            trial_slopes = self._block_gradients(trial)
+            trial_slopes = self._compute_slopes(self._evaluate(trial))
             spent += 1
             along = [
                 float((domain.slope(z, g) * move).sum())
@@ -140,16 +144,31 @@ class _Solver:
             etas = [eta * rate for eta, rate in zip(etas, rates, strict=True)]
         return Solution(self._weights(points), spent)
 
-    def _concatenate_blocks(self, weights: Tensors) -> list[Tensor]:
-        """Concatenate the weights of each block, using ones for missing names."""
+    def _start(self, weights: Tensors) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the first points and slopes, for the tensors that have a gradient."""
+        found = self._evaluate(self._enter(weights))
+        for name, gradient in found.items():
+            if not bool(torch.isfinite(gradient).all()):
+                msg = (
+                    "the gradient function returned NaN or infinity at the start, for "
+                    f"{name!r}; check the loss and its samples"
+                )
+                raise InputError(msg)
+        self.blocks = self._form_blocks(found)
+        return self._enter(weights), self._compute_slopes(found)
+
+    def _enter(self, weights: Tensors) -> list[Tensor]:
+        """Return the point of each block, using ones for missing names."""
         return [
-            torch.cat(
-                [
-                    weights[name].to(self.step[name]).reshape(-1)
-                    if name in weights
-                    else torch.ones_like(self.step[name]).reshape(-1)
-                    for name in block
-                ]
+            self.domain.enter(
+                torch.cat(
+                    [
+                        weights[name].to(self.step[name]).reshape(-1)
+                        if name in weights
+                        else torch.ones_like(self.step[name]).reshape(-1)
+                        for name in block
+                    ]
+                )
             )
             for block in self.blocks
         ]
@@ -164,29 +183,68 @@ class _Solver:
                 out[name] = part.reshape(self.step[name].shape)
         return out
 
-    def _block_gradients(self, points: list[Tensor]) -> list[Tensor]:
-        """Return grad phi for each block, with one call to the gradient function."""
+    def _evaluate(self, points: list[Tensor]) -> dict[str, Tensor]:
+        """Call the gradient function; return what it has for the blocks' tensors."""
         weights = self._weights(points)
         moved = {n: self.x[n].to(u) + weights[n] * u for n, u in self.step.items()}
         # Copy the buffers, since BatchNorm updates its running statistics in place.
-        rest = {n: x.clone() for n, x in self.x.items() if n not in self.step}
-        found = self.gradient(rest | moved)
-        for name, u in self.step.items():
-            if name not in found or found[name].shape != u.shape:
-                there = tuple(found[name].shape) if name in found else "nothing"
-                msg = (
-                    f"solve: expected a gradient of shape {tuple(u.shape)} for "
-                    f"{name!r}, found {there}; return a gradient for every parameter"
-                )
-                raise InputError(msg)
+        at = {n: moved[n] if n in moved else x.clone() for n, x in self.x.items()}
+        found = self.gradient(at)
+        _check_names(found, self.x)
+        return {
+            name: _convert_gradient(name, found[name], self.step[name])
+            for block in self.blocks
+            for name in block
+            if found.get(name) is not None
+        }
+
+    def _compute_slopes(self, gradients: Tensors) -> list[Tensor]:
+        """Return grad phi for each block; a missing gradient counts as zero."""
         return [
             torch.cat(
-                [
-                    (
-                        found[name].detach().to(self.step[name]) * self.step[name]
-                    ).reshape(-1)
-                    for name in block
-                ]
+                [(self.step[n] * gradients.get(n, 0.0)).reshape(-1) for n in block]
             )
             for block in self.blocks
         ]
+
+
+def _check_names(found: object, x: Tensors) -> None:
+    """Raise `InputError` unless ``found`` has a gradient for one of the parameters."""
+    if not isinstance(found, Mapping):
+        returned = f"a {type(found).__name__}"
+    elif all(found.get(name) is None for name in x):
+        names = (f"{n!r}: None" if g is None else repr(n) for n, g in found.items())
+        returned = format_names(names)
+    else:
+        return
+    msg = (
+        "expected the gradient function to return a dict with some of the names "
+        f"{format_names(map(repr, x))}, found {returned}; use the names of its first "
+        "argument, or fl_lowrank.clients.build_gradient_fn"
+    )
+    raise InputError(msg)
+
+
+def _convert_gradient(name: str, gradient: object, step: Tensor) -> Tensor:
+    """Return a gradient as a dense tensor with the dtype and device of ``step``."""
+    if isinstance(gradient, np.ndarray) and gradient.dtype.kind == "f":
+        gradient = torch.from_numpy(gradient.copy())
+    if isinstance(gradient, Tensor) and gradient.shape == step.shape:
+        return gradient.detach().to(step).to_dense()
+    found = f"a {type(gradient).__name__}"
+    if isinstance(gradient, Tensor):
+        found = str(tuple(gradient.shape))
+    msg = (
+        "expected the gradient function to return a tensor of shape "
+        f"{tuple(step.shape)} for {name!r}, found {found}; return None for an array "
+        "without a gradient"
+    )
+    raise InputError(msg)
+
+
+def format_names(names: Iterable[str]) -> str:
+    """List the first names in brackets, for an error message."""
+    shown = list(names)
+    if len(shown) > _MAX_NAMES:
+        shown[_MAX_NAMES:] = [f"and {len(shown) - _MAX_NAMES} more"]
+    return f"[{', '.join(shown)}]"

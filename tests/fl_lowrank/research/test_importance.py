@@ -267,6 +267,33 @@ def test_tensors_of_any_shape_and_of_lower_precision(dtype: torch.dtype) -> None
     assert int(x["n"]) == 5
 
 
+@pytest.mark.parametrize("per_tensor", [True, False])
+def test_tensors_without_a_gradient_keep_unit_weights(per_tensor: bool) -> None:
+    x = {name: torch.zeros(4) for name in ("missing", "fixed", "trained", "none")}
+    step = {name: torch.ones(4) for name in ("none", "trained", "missing")}
+    best = torch.tensor([0.4, 0.8, 1.2, 1.6])
+
+    def gradient(p: dict[str, Tensor]) -> dict[str, Tensor | None]:
+        assert list(p) == list(x)
+        return {"trained": p["trained"] - best, "none": None}
+
+    start = {"missing": best}
+    weights = solve(x, step, gradient, start=start, per_tensor=per_tensor).weights
+    torch.testing.assert_close(weights["trained"], best, rtol=0, atol=0.01)
+    assert weights["missing"].tolist() == weights["none"].tolist() == [1.0] * 4
+
+
+@pytest.mark.parametrize("convert", [Tensor.numpy, Tensor.to_sparse, Tensor.double])
+def test_gradients_may_be_numpy_sparse_or_wider(convert: Callable[..., Tensor]) -> None:
+    x, step, best = (
+        {"x": torch.zeros(2)},
+        {"x": torch.ones(2)},
+        torch.tensor([0.5, 1.5]),
+    )
+    weights = solve(x, step, lambda p: {"x": convert(p["x"] - best)}).weights
+    torch.testing.assert_close(weights["x"], best, rtol=0, atol=0.01)
+
+
 def test_solver_backtracks_from_nan_gradients() -> None:
     def gradient(p: dict[str, Tensor]) -> dict[str, Tensor]:
         z = p["x"]
@@ -283,7 +310,12 @@ def test_solver_backtracks_from_nan_gradients() -> None:
 @pytest.mark.parametrize(
     ("gradient", "text"),
     [
-        (lambda p: {}, "for 'x', found nothing"),
+        (lambda p: {}, r"names \['x'\], found \[\]"),
+        (lambda p: {"y": p["x"]}, r"names \['x'\], found \['y'\]"),
+        (lambda p: {"x": None}, r"found \['x': None\]"),
+        (lambda p: dict.fromkeys(range(99), p["x"]), r"4, 5, and 93 more\]"),
+        (lambda p: [p["x"]], "a dict with .* found a list"),
+        (lambda p: {"x": "steep"}, "for 'x', found a str"),
         (lambda p: {"x": torch.ones(2)}, r"shape \(3,\) for 'x', found \(2,\)"),
         (lambda p: {"x": torch.full((3,), math.nan)}, "NaN or infinity at the start"),
     ],

@@ -17,14 +17,25 @@ pytestmark = pytest.mark.ci
 
 
 def test_the_monitor_counts_only_its_interval() -> None:
-    with ProcessMonitor([psutil.Process()]) as monitor:
-        time.sleep(0.3)
-        begin, cpu_begin = time.monotonic(), time.process_time()
-        while time.process_time() < cpu_begin + 0.6:
+    def wait_for_sample() -> None:
+        count = len(monitor._timestamps) + 2  # the next one may already have begun
+        while len(monitor._timestamps) < count:
+            time.sleep(0.01)
+
+    def compute() -> None:
+        wait_for_sample()
+        until = time.process_time() + 0.3
+        while time.process_time() < until:
             pass
-        end = time.monotonic()
-        time.sleep(0.3)
-    assert 0.3 < monitor.count_cpu_seconds(begin, end) < 0.8
+        wait_for_sample()
+
+    with ProcessMonitor([psutil.Process()]) as monitor:
+        compute()
+        begin, cpu_begin = time.monotonic(), time.process_time()
+        compute()
+        end, used = time.monotonic(), time.process_time() - cpu_begin
+        compute()
+    assert monitor.count_cpu_seconds(begin, end) == pytest.approx(used, abs=0.1)
     resident = psutil.Process().memory_info().rss
     assert monitor.find_peak_bytes(begin, end) == pytest.approx(resident, rel=0.1)
 

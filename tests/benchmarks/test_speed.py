@@ -60,9 +60,3 @@ def test_one_row_is_printed_for_each_width(capsys: pytest.CaptureFixture[str]) -
     row = speed.measure_wide(text, layer(40), 1)
     assert row.error < 0.05  # the noise has 0.1^2 / 8 of the energy
     assert 1000 < row.num_bytes <= 0.2 * 4 * 160 * 40
-
-
-def test_topk_is_faster_than_sorting_everything() -> None:
-    """A loose form of the target, for busy machines: top-k must beat a full sort."""
-    (row,) = speed.measure(speed.gaussian(1 << 20), ["topk(fraction=0.01)"], 5)
-    assert row.ratio < 2.0

@@ -23,6 +23,7 @@ from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import answer, create_model
+from tests.support.clock import Clock
 
 pytestmark = pytest.mark.ci
 
@@ -35,23 +36,30 @@ def create_messages(grid):
     ]
 
 
-def answer_slowly(message, context):
-    time.sleep(0.25)
-    return answer(message, context)
+@pytest.fixture
+def answer_slowly(monkeypatch):
+    """Return a client that takes five minutes on a virtual clock."""
+    clock = Clock(monkeypatch)
+
+    def answer_slowly(message, context):
+        clock.advance(300)
+        return answer(message, context)
+
+    return answer_slowly
 
 
 @pytest.mark.parametrize("form", ["strategy", "send", "push"])
-def test_waiting_for_a_turn_does_not_use_up_the_timeout(form):
+def test_waiting_for_a_turn_does_not_use_up_the_timeout(form, answer_slowly):
     with Pairing({"preset": "default"}, 0) as pairing:
         grid = pairing.connect(answer_slowly, 6)
         if form == "strategy":
-            FedAvg(1, 0).start(grid, ArrayRecord(create_model()), 1, timeout=1)
+            FedAvg(1, 0).start(grid, ArrayRecord(create_model()), 1, timeout=900)
         elif form == "send":
             grid = CompressedGrid(grid)
-            replies = grid.send_and_receive(create_messages(grid), timeout=1)
+            replies = grid.send_and_receive(create_messages(grid), timeout=900)
             assert [reply.has_error() for reply in replies] == [False] * 6
         else:
-            deadline = time.monotonic() + 1
+            deadline = time.monotonic() + 900
             ids = grid.push_messages(create_messages(grid))
             assert time.monotonic() < deadline
             assert len(grid.pull_messages(ids)) == 6
@@ -63,10 +71,10 @@ def test_waiting_for_a_turn_does_not_use_up_the_timeout(form):
     )
 
 
-def test_a_client_that_is_too_slow_by_itself_is_late():
+def test_a_client_that_is_too_slow_by_itself_is_late(answer_slowly):
     with Pairing(None, 0) as pairing:
         grid = pairing.connect(answer_slowly, 1)
-        assert grid.send_and_receive(create_messages(grid), timeout=0.1) == []
+        assert grid.send_and_receive(create_messages(grid), timeout=200) == []
     assert "timeout" in pairing.record.failures[0]
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pickle
 import random
-import time
 from collections import Counter
 from collections.abc import Iterable
 
@@ -32,6 +31,7 @@ from tests.support.small_runs import (
     quadratic_app,
     train,
 )
+from tests.support.work import TracedStr, count_lines
 
 NUM_ROUNDS = 3
 
@@ -246,14 +246,13 @@ def test_the_entries_of_an_earlier_releases_checkpoint_are_read() -> None:
     assert restored.round(1)["dropped"] == 2
 
 
-@pytest.mark.slow
-def test_correcting_many_entries_takes_linear_time() -> None:
-    clients = [f"partition-{i}" for i in range(10_000)]
+def test_correcting_many_entries_takes_linear_work() -> None:
+    clients = [TracedStr(f"partition-{i}") for i in range(2000)]
     ledger = Ledger([Entry(1, client, "up", "train", 40, 4000) for client in clients])
-    begin = time.process_time()
-    for client in clients:
-        ledger.correct(MessageContext(client, 1, "train"), 5000)
-    assert time.process_time() - begin < 1.0
+    with count_lines() as work:
+        for client in clients:
+            ledger.correct(MessageContext(client, 1, "train"), 5000)
+    assert work.lines < 200 * len(clients)  # a scan takes 1000 on average
     assert ledger.round(1)["bytes_up_dense"] == 5000 * len(clients)
 
 

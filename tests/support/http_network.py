@@ -19,6 +19,7 @@ from fl_lowrank.strategies.nodes import registration, registry, waiting
 from fl_lowrank.strategies.running import asynchronous
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
+from tests.support.clock import NEARLY_STOPPED, Clock
 from tests.support.small_runs import LR, initial_arrays, quadratic_app
 
 NUM_NODES = 3
@@ -50,6 +51,7 @@ class Network:
         away: Mapping[int, tuple[float, float]] | None = None,
     ) -> None:
         self.now = 0.0
+        Clock(monkeypatch, NEARLY_STOPPED)  # messages expire only as ``now`` advances
         self.network = LoopbackGrid(quadratic_app(), NUM_NODES)
         ids = self.network.node_ids
         self.answers = {ids[i]: at for i, at in (answers or {}).items()}
@@ -63,7 +65,7 @@ class Network:
             time=lambda: self.now, monotonic=lambda: self.now, sleep=self._sleep
         )
         monkeypatch.setattr(waiting, "time", clock)
-        # Flower stamps messages with the real time.
+        # Flower stamps messages without ``now``.
         of_messages = SimpleNamespace(**vars(clock) | {"time": time.time})
         monkeypatch.setattr(registry, "time", of_messages)
         monkeypatch.setattr(registration, "time", of_messages)

@@ -5,6 +5,7 @@ Flower's code thus decides when a reply is dropped. Each node is a thread.
 
 from __future__ import annotations
 
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
@@ -48,8 +49,10 @@ class SuperLink:
     ----------
     contexts : list of Context
         Of each node, in the order in which the nodes have connected.
-    seconds : dict
-        By partition, the time that a node takes for a message with a model.
+    paused : set of int
+        The partitions whose nodes wait before they handle a message with a model.
+    num_replies : Counter
+        By node ID.
     """
 
     def __init__(self) -> None:
@@ -65,7 +68,8 @@ class SuperLink:
         self.grid._client = self
         self.grid.set_run(self._run)
         self.contexts: list[Context] = []
-        self.seconds: dict[int, float] = {}
+        self.paused: set[int] = set()
+        self.num_replies = Counter[int]()
         self._threads = ThreadPoolExecutor(8)
         self._nodes = []
         self._is_closed = Event()
@@ -94,10 +98,11 @@ class SuperLink:
         while not self._is_closed.wait(0.02):
             for listed in self.state.get_message_ins(context.node_id, 1):
                 message = self._download(listed.metadata.message_id)
-                seconds = self.seconds.get(partition, 0.0)
-                if message.content.array_records and self._is_closed.wait(seconds):
-                    return
+                while message.content.array_records and partition in self.paused:
+                    if self._is_closed.wait(0.02):
+                        return
                 self._upload(app(message, context))
+                self.num_replies[context.node_id] += 1
 
     def _download(self, message_id: str) -> Message:
         tree = self._store.get_object_tree(message_id)

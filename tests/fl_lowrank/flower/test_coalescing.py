@@ -6,7 +6,6 @@ import base64
 import json
 import random
 import re
-import time
 import tracemalloc
 import zlib
 from pathlib import Path
@@ -29,6 +28,7 @@ from fl_lowrank.flower.coalescing import (
     separate,
 )
 from fl_lowrank.wire.framing import seal
+from tests.support.work import count_lines
 
 GOLDEN = Path(__file__).with_name("coalesced.json")
 
@@ -312,10 +312,9 @@ def test_forged_descriptions_are_rejected_quickly(
     description: Any, reason: str
 ) -> None:
     message = forge_arrays(description, b"ab")
-    begin = time.process_time()
-    with pytest.raises(WireError, match=re.escape(reason)):
+    with count_lines() as work, pytest.raises(WireError, match=re.escape(reason)):
         coalescing.unpack(message)
-    assert time.process_time() - begin < 1.0
+    assert work.lines < 10_000  # a tenth of the shorter of the two long descriptions
 
 
 def forge_message(change: Any) -> RecordDict:

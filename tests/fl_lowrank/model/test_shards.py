@@ -293,10 +293,16 @@ def test_two_shards_are_in_progress_at_a_time(
         "summation": (decoders, "addend"),
     }[step]
     process, active, counts = getattr(owner, name), set[int](), list[int]()
+    has_overlapped = threading.Event()
 
     def count(*arguments: object) -> object:
         active.add(threading.get_ident())
-        time.sleep(0.005)  # so that all threads overlap
+        if len(active) > 1:
+            counts.append(len(active))
+            has_overlapped.set()
+        if threading.current_thread() is not threading.main_thread():
+            assert has_overlapped.wait(60)
+        time.sleep(0.005)  # a third thread would now join
         counts.append(len(active))
         active.remove(threading.get_ident())
         return process(*arguments)

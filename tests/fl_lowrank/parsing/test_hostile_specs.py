@@ -7,7 +7,6 @@ import random
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +23,7 @@ from fl_lowrank.parsing.syntax import MAX_DEPTH
 from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.requests import Request
 from tests.support.forged_messages import SENDERS
+from tests.support.work import count_lines
 
 _CHILD = """
 import json, sys, time, torch
@@ -154,17 +154,18 @@ def deepest_specs() -> Iterator[str]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("spec", list(deepest_specs()))
 def test_deepest_specs_run_quickly(spec: str) -> None:
-    """The cost must not grow exponentially with depth. 10 s is a generous limit."""
-    begin = time.process_time()
+    """The work must not grow exponentially with depth."""
     x = fll.rng.stream(0).normal(64, 48)
-    try:
-        compressor = fll.parse(spec)
-        compressor.guarantee(x.shape)
-        payload, _ = compressor.encode(x, compressor.init(x.shape), fll.rng.stream(1))
-        assert fll.decode(fll.unpack(fll.pack(payload))).shape == x.shape
-    except SettingError:
-        assert "shrunk" in spec
-    assert time.process_time() - begin < 10.0
+    with count_lines() as work:
+        try:
+            compressor = fll.parse(spec)
+            compressor.guarantee(x.shape)
+            state = compressor.init(x.shape)
+            payload, _ = compressor.encode(x, state, fll.rng.stream(1))
+            assert fll.decode(fll.unpack(fll.pack(payload))).shape == x.shape
+        except SettingError:
+            assert "shrunk" in spec
+    assert work.lines < 1_000_000
 
 
 def test_the_number_of_rules_is_bounded() -> None:

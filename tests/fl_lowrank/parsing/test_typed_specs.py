@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-import time
+from contextlib import suppress
 
 import pytest
 from hypothesis import given, settings
@@ -15,6 +15,7 @@ from fl_lowrank.feedback import named
 from fl_lowrank.parsing import names, numbers
 from fl_lowrank.parsing.syntax import MAX_LENGTH
 from tests.support.instances import INSTANCES
+from tests.support.work import count_lines
 
 #: Canonical spec strings, each with equivalent spellings.
 COMPRESSORS = {
@@ -273,12 +274,11 @@ def test_any_string_round_trips_or_is_rejected(text: str) -> None:
         *("steps(", "topk(k=", "a=", "0,", "topk(0.1,", "1.000", "a-"),
     ],
 )
-def test_repetitive_input_of_maximum_length_is_handled_quickly(piece: str) -> None:
+@pytest.mark.timeout(60)  # a pattern that backtracks executes no lines, but hangs
+def test_repetitive_input_of_maximum_length_takes_linear_work(piece: str) -> None:
     text = (piece * MAX_LENGTH)[:MAX_LENGTH]
-    begin = time.process_time()
-    for read in (fll.parse_rules, named, numbers.parse_float, numbers.parse_int):
-        try:
-            read(text)
-        except ValueError:
-            continue
-    assert time.process_time() - begin < 1.0
+    with count_lines() as work:
+        for read in (fll.parse_rules, named, numbers.parse_float, numbers.parse_int):
+            with suppress(ValueError):
+                read(text)
+    assert work.lines < 100 * MAX_LENGTH

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import itertools
 import math
 import os
 import pickle
@@ -677,9 +678,10 @@ def test_slow_measurements_show_progress(
 
 
 def test_bandwidth_report_says_whether_compression_saves_time(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rows are sorted by total time. On a slow link, the smallest message wins."""
+    monkeypatch.setattr(time, "perf_counter", itertools.count(step=0.002).__next__)
     path = str(tmp_path / "m.pt")
     torch.save(network(), path)
     chosen = ("--compressor", "f16()", "--compressor", "sign()", "--repeats", "1")

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from logging import INFO
 
 import pytest
-from flwr.app import RecordDict
+from flwr.app import MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed, FedBuff
 from fl_lowrank.strategies.nodes import waiting
 from fl_lowrank.strategies.nodes.polling import poll_in_background
 from fl_lowrank.strategies.running.asynchronous import NodeQueues
+from tests.support.clock import Clock
 from tests.support.small_runs import train
 from tests.support.superlink_grid import SuperLink
 
-TIMEOUT = 2.0
+#: Far longer than a round takes. The tests advance the clock to exceed it.
+TIMEOUT = 60.0
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    return Clock(monkeypatch)
 
 
 @pytest.fixture
@@ -31,11 +40,21 @@ def link(monkeypatch: pytest.MonkeyPatch) -> Iterator[SuperLink]:
         yield link
 
 
-def check_evaluations(link: SuperLink, caplog, event: Callable[[], None]) -> None:
+def wait_for_polls(link: SuperLink) -> None:
+    """Wait until the server has pulled the replies to all of its messages."""
+    deadline = time.monotonic() + TIMEOUT
+    while link.state.num_message_ins():
+        assert time.monotonic() < deadline, "the server does not poll meanwhile"
+        time.sleep(0.02)
+
+
+def check_evaluations(
+    link: SuperLink, caplog, event: Callable[[], None], strategy: FedAvg | None = None
+) -> None:
     """Check that all clients' metrics count, with an event in an overlapped round."""
     with caplog.at_level(INFO, "flwr"):
         train(
-            Compressed(FedAvg(), downlink="*: natural()", seed=0),
+            Compressed(strategy or FedAvg(), downlink="*: natural()", seed=0),
             grid=link.grid,
             num_rounds=3,
             timeout=TIMEOUT,
@@ -46,76 +65,104 @@ def check_evaluations(link: SuperLink, caplog, event: Callable[[], None]) -> Non
 
 
 @pytest.mark.ci
-def test_evaluations_outlast_a_slow_evaluation_on_the_server(link, caplog) -> None:
-    check_evaluations(link, caplog, lambda: time.sleep(2.2 * TIMEOUT))
+def test_evaluations_outlast_a_slow_evaluation_on_the_server(
+    link, clock, caplog
+) -> None:
+    def evaluate_slowly() -> None:
+        wait_for_polls(link)
+        clock.advance(2.2 * TIMEOUT)
+
+    check_evaluations(link, caplog, evaluate_slowly)
 
 
 @pytest.mark.ci
 def test_a_refused_evaluation_is_sent_again_after_a_prefetch(link, caplog) -> None:
-    link.seconds[0] = 0.3
+    rounds = itertools.count(1)
+
+    def pause_after_training(replies, weight_key) -> MetricRecord:
+        link.paused = {0} if next(rounds) == 2 else set()
+        return MetricRecord()
 
     def lose_state() -> None:
         link.contexts[0].state = RecordDict()
-        time.sleep(0.5)
+        link.paused = set()
+        wait_for_polls(link)
 
-    check_evaluations(link, caplog, lose_state)
+    strategy = FedAvg(train_metrics_aggr_fn=pause_after_training)
+    check_evaluations(link, caplog, lose_state, strategy)
 
 
 @pytest.mark.ci
-def test_evaluations_outlast_the_wait_for_a_restarted_node(link, caplog) -> None:
+def test_evaluations_outlast_the_wait_for_a_restarted_node(
+    link, clock, caplog, monkeypatch
+) -> None:
     """The old node ID has evaluated too, and stays listed for a while."""
-    old = link.contexts[0].node_id
-    departure = threading.Timer(2.2 * TIMEOUT, link.state.deactivate_node, [old])
+    old, get_nodes = link.contexts[0].node_id, link.state.get_nodes
+
+    def depart_during_the_wait(run_id: int) -> set[int]:
+        has_claimed = link.num_replies[link.contexts[-1].node_id] > 0
+        if has_claimed and not link.state.num_message_ins():
+            monkeypatch.setattr(link.state, "get_nodes", get_nodes)
+            clock.advance(2.2 * TIMEOUT)
+            link.state.deactivate_node(old)
+        return get_nodes(run_id)
 
     def restart() -> None:
         link.connect_node(0)
-        departure.start()
+        monkeypatch.setattr(link.state, "get_nodes", depart_during_the_wait)
 
     check_evaluations(link, caplog, restart)
-    departure.join()
+    assert old not in link.grid.get_node_ids()
 
 
 @pytest.mark.ci
-def test_the_evaluation_of_a_node_that_then_leaves_is_kept(link, caplog) -> None:
+def test_the_evaluation_of_a_node_that_then_leaves_is_kept(link, clock, caplog) -> None:
     def replace_node() -> None:
-        time.sleep(TIMEOUT)
+        wait_for_polls(link)
+        clock.advance(TIMEOUT)
         link.state.deactivate_node(link.contexts[0].node_id)
         link.connect_node(3)
 
     check_evaluations(link, caplog, replace_node)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
-def test_fedbuff_keeps_updates_during_a_slow_evaluation(wrap, link: SuperLink) -> None:
-    link.seconds = {1: 0.5, 2: 0.5}
+def check_staleness(link: SuperLink, wrap, event: Callable[[], None]) -> None:
+    """Check that FedBuff uses two updates that arrive before an event in version 1."""
+    link.paused = {1, 2}
+
+    def evaluate(version: int, _: object) -> None:
+        if version == 1:
+            link.paused = set()
+            wait_for_polls(link)
+            event()
+
+    strategy = FedBuff(3, 1, fraction_evaluate=0.0, min_available_nodes=1)
     result = train(
-        wrap(FedBuff(3, 1, fraction_evaluate=0.0)),
+        wrap(strategy),
         grid=link.grid,
         num_rounds=3,
         timeout=TIMEOUT,
-        evaluate_fn=lambda version, _: time.sleep(1.2 * TIMEOUT * (version == 1)),
+        evaluate_fn=evaluate,
     )
     metrics = result.train_metrics_clientapp.values()
     assert [row["staleness"] for row in metrics] == [0, 1, 2]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "wrap", [partial(Compressed, seed=0), lambda strategy: strategy]
+)
+def test_fedbuff_keeps_updates_during_a_slow_evaluation(wrap, link, clock) -> None:
+    check_staleness(link, wrap, lambda: clock.advance(1.2 * TIMEOUT))
 
 
 @pytest.mark.ci
 def test_fedbuff_keeps_the_update_of_a_node_that_then_leaves(link: SuperLink) -> None:
-    link.seconds = {1: 0.3, 2: 0.3}
+    def leave() -> None:
+        for partition in 1, 2:
+            link.state.deactivate_node(link.contexts[partition].node_id)
 
-    def evaluate(version: int, _: object) -> None:
-        if version == 1:
-            time.sleep(TIMEOUT)
-            for partition in 1, 2:
-                link.state.deactivate_node(link.contexts[partition].node_id)
-
-    strategy = FedBuff(3, 1, fraction_evaluate=0.0, min_available_nodes=1)
-    result = train(
-        Compressed(strategy, seed=0), grid=link.grid, num_rounds=3, evaluate_fn=evaluate
-    )
-    metrics = result.train_metrics_clientapp.values()
-    assert [row["staleness"] for row in metrics] == [0, 1, 2]
+    check_staleness(link, partial(Compressed, seed=0), leave)
 
 
 def test_fedbuff_polls_again_before_a_request_expires(deployed, monkeypatch) -> None:

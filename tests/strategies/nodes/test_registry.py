@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import tracemalloc
 
 import pytest
 from flwr.app import Context, Error, Message
@@ -29,6 +29,7 @@ from fl_lowrank.tools.testing import (
 from fl_lowrank.tools.testing.transport import set_metadata
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.support.small_runs import NUM_NODES, logged, quadratic_app, train
+from tests.support.work import TracedInt, TracedStr, count_lines
 
 FID = bytes(16)
 
@@ -361,17 +362,19 @@ def test_node_that_restarts_during_a_run_keeps_its_key() -> None:
 
 def test_registration_scales_to_many_nodes() -> None:
     """Guards against a scan of all keys for each node, which is quadratic."""
-    registry, nodes = ClientRegistry(), range(20_000)
-    found = {
-        n: Registration(f"partition-{n}", fl_lowrank.__version__, Capabilities())
-        for n in nodes
-    }
-    begin = time.process_time()
-    for node, registration in found.items():
-        registry.record_claim(node, registration)
-    registry.settle_claims(nodes, set(nodes), alive=())
-    assert time.process_time() - begin < 1.0
-    assert registry.client_key(nodes[-1]) == f"partition-{nodes[-1]}"
+
+    def count_lines_per_node(num_nodes: int) -> float:
+        registry, nodes = ClientRegistry(), [*map(TracedInt, range(num_nodes))]
+        keys = {node: TracedStr(f"partition-{node}") for node in nodes}
+        with count_lines() as work:
+            for node, key in keys.items():
+                found = Registration(key, fl_lowrank.__version__, Capabilities())
+                registry.record_claim(node, found)
+            registry.settle_claims(nodes, set(nodes), alive=())
+        assert registry.client_key(nodes[-1]) == keys[nodes[-1]]
+        return work.lines / num_nodes
+
+    assert count_lines_per_node(2000) < 1.5 * count_lines_per_node(100)
 
 
 def test_only_a_long_silence_causes_a_warning(
@@ -392,12 +395,20 @@ def test_only_a_long_silence_causes_a_warning(
 
 
 def test_a_poll_does_not_read_the_records_of_departed_nodes() -> None:
-    grid, registry = grid_of(3), ClientRegistry()
-    for node in range(100_000):
-        registry.assume_registered(node)
-    registrar = Registrar(registry)
-    registrar.refresh(grid, FID, 10.0)
-    begin = time.process_time()
-    for _ in range(1000):
-        assert registrar.available_nodes(grid, FID, 10.0) == grid.node_ids
-    assert time.process_time() - begin < 1.0
+    def measure_poll(num_departed: int) -> tuple[int, int]:
+        grid, registry = grid_of(3), ClientRegistry()
+        for node in range(num_departed):
+            registry.assume_registered(TracedInt(node))
+        registrar = Registrar(registry)
+        registrar.refresh(grid, FID, 10.0)
+        tracemalloc.start()  # a copy of a dict's keys executes no lines
+        try:
+            with count_lines() as work:
+                assert registrar.available_nodes(grid, FID, 10.0) == grid.node_ids
+            return work.lines, tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    (few_lines, few_bytes), (lines, num_bytes) = measure_poll(10), measure_poll(20_000)
+    assert lines < 2 * few_lines
+    assert num_bytes < few_bytes + 20_000

@@ -26,6 +26,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx
 
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.tools.testing import EventKind, LoopbackGrid, TimedGrid
+from tests.support.work import count_lines
 
 NUM_NODES = 4
 DIM = 3
@@ -439,20 +440,20 @@ def test_a_reply_that_comes_after_the_deadline_is_replaced_by_flowers_error() ->
     assert grid.counts()[EventKind.HANDLED] == 1
 
 
-def test_overhead_per_message_is_small(capsys: pytest.CaptureFixture[str]) -> None:
-    grid = LoopbackGrid(echo_app(), 100)
+def test_overhead_per_message_is_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The grid does not sleep or collect garbage, and its work per node is constant."""
+    monkeypatch.setattr("time.sleep", lambda seconds: pytest.fail("sleeps"))
+    monkeypatch.setattr("gc.collect", lambda *_: pytest.fail("collects garbage"))
     array = Array("uint8", (10_000,), "fl-lowrank/1", bytes(10_000))
-    batches = [requests(grid, payload=array) for _ in range(3)]
-    seconds = []
-    for batch in batches:
-        start = time.perf_counter()
-        replies = grid.send_and_receive(batch)
-        seconds.append(time.perf_counter() - start)
-        assert len(replies) == 100
-    ms = min(seconds) * 1e3 / 100
-    with capsys.disabled():
-        print(f"\nloopback: {ms:.2f} ms for a 10 kB request, its call and its reply")
-    assert ms < 10.0  # generous: the machine may be busy
+
+    def count_lines_per_message(num_nodes: int) -> float:
+        grid = LoopbackGrid(echo_app(), num_nodes)
+        batch = requests(grid, payload=array)
+        with count_lines() as work:
+            assert len(grid.send_and_receive(batch)) == num_nodes
+        return work.lines / num_nodes
+
+    assert count_lines_per_message(200) < 1.05 * count_lines_per_message(10) < 10_000
 
 
 @pytest.mark.parametrize("grid_class", [LoopbackGrid, TimedGrid])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import numpy as np
 import pytest
 from flwr.app import Message, RecordDict
@@ -31,17 +29,16 @@ def senders(grid: TimedGrid, replies: list[Message]) -> list[int]:
 
 
 def test_replies_arrive_after_training_and_transfer_times(
-    federation: Federation,
+    federation: Federation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     grid = federation(CLIENTS, 3, seconds=[30.0, 10.0, 20.0], up=1.0, down=4.0)
-    begin = time.monotonic()
+    monkeypatch.setattr("time.sleep", lambda seconds: pytest.fail("really waits"))
     ids = grid.push_messages(make_requests(grid, 0, 1, 2))
     assert grid.now == 0.0
     for node, seconds in ((1, 15.0), (2, 25.0), (0, 35.0)):
         assert senders(grid, grid.pull_messages(ids)) == [node]
         assert grid.now == pytest.approx(seconds, rel=0.01)
     assert grid.pull_messages(ids) == []
-    assert time.monotonic() - begin < 5.0
     assert [direction for _, direction, _ in sorted(grid.transfers)] == ["down"] * 3 + [
         "up"
     ] * 3

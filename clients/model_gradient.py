@@ -168,7 +168,8 @@ def _add_gradients(
         raise InputError(msg)
     if not (parameters and loss.requires_grad):
         return
-    gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+    computed = torch.autograd.grad(loss, parameters, allow_unused=True)
+    gradients = list[Tensor | None](computed)  # PyTorch's annotation omits None
     for x, gradient in zip(parameters, gradients, strict=True):
         if gradient is None:
             continue

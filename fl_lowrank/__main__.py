@@ -30,6 +30,7 @@ from .parsing.patterns import check_rules
 from .parsing.rules import parse
 from .rng import stream
 from .runtime.system import escape_unencodable_output
+from .runtime.version import VERSION
 from .tools.report import (
     Progress,
     catalogue,
@@ -50,6 +51,16 @@ from .tools.report.arrays import MAX_ENTRIES
 from .types import Shape
 from .wire.payloads import TensorLayout
 
+_DESCRIPTION = """\
+fl-lowrank compare ./my-app
+  Run an unchanged Flower app with and without compression, and show what it
+  saves and what it loses. See 'fl-lowrank compare --help'.
+
+fl-lowrank [options] [file]
+  Compare the size, error and speed of compressors on a tensor or on a model
+  update, without training. With no arguments, list all compressors with their
+  error guarantees and their sizes on a random Gaussian tensor."""
+
 
 def _shape(text: str) -> Shape:
     try:
@@ -67,16 +78,13 @@ def _shape(text: str) -> Shape:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m fl_lowrank",
-        description=(
-            "Compare the size, error and speed of compressors on a tensor or on a "
-            "model update, without training. With no arguments, list all compressors "
-            "with their error guarantees and their sizes on a random Gaussian tensor."
-        ),
-        epilog="To see what compression does to a Flower app, run "
-        "'fl-lowrank compare ./my-app'; it has its own --help.",
+        prog="fl-lowrank",
+        usage="%(prog)s compare [options] [app]\n       %(prog)s [options] [file]",
+        description=_DESCRIPTION,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
+    add("--version", action="version", version=f"%(prog)s {VERSION}")
     add("file", nargs="?", help="a PyTorch, NumPy (.npy, .npz) or safetensors file; "
         "print a rate-distortion table for its largest tensor")  # fmt: skip
     add("--key", help="name of the tensor in the file (default: the largest)")

@@ -551,6 +551,21 @@ def run(*arguments: str) -> int:
     return command.main(list(arguments))
 
 
+@pytest.mark.parametrize(
+    ("flag", "start"),
+    [
+        ("--version", f"fl-lowrank {fll.__version__}\n"),
+        ("--help", "usage: fl-lowrank compare "),
+    ],
+)
+def test_command_shows_its_version_and_leads_with_compare(
+    flag: str, start: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        run(flag)
+    assert capsys.readouterr().out.startswith(start)
+
+
 def test_command_reports_rules_that_match_no_tensor(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -103,11 +103,22 @@ def _create_parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _attach_modules(arguments: Sequence[str]) -> list[str]:
+    """Join ``--client`` with a value ``-m ...``, which would count as an option."""
+    joined = list[str]()
+    for argument in arguments:
+        if joined[-1:] == ["--client"] and argument.startswith("-m "):
+            joined[-1] += f"={argument}"
+        else:
+            joined.append(argument)
+    return joined
+
+
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     """Return the arguments of `compare_app`, and ``json``."""
     parser = _create_parser()
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    options = vars(parser.parse_args(normalize_flags(arguments[:end])))
+    options = vars(parser.parse_args(_attach_modules(normalize_flags(arguments[:end]))))
     options["arguments"] = rest = list(arguments[end + 1 :])
     presets = options["presets"]
     if module := options.pop("module"):

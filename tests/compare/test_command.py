@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import Strategy
 from fl_lowrank.__main__ import main
 from fl_lowrank.compare import AppError, compare_app, grid, runs
 from fl_lowrank.compare.app import read_app
-from fl_lowrank.compare.command import parse_config
+from fl_lowrank.compare.command import _parse_options, parse_config
 from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import PLAIN
@@ -155,6 +155,14 @@ def test_errors_name_their_cause(options, message, capsys, monkeypatch):
         monkeypatch.setattr(grid, "_MAX_WAIT", 1.5)
     assert run_command(options) == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("client", [["--client", "-m lab 1"], ["--client=-m lab 1"]])
+def test_a_client_may_be_a_module(client):
+    rest = ["--client", "-m x"]  # these belong to the script
+    options = _parse_options(["-m", "main", "--client", "a.py", *client, "--", *rest])
+    assert options["client_commands"] == ["a.py", "-m lab 1"]
+    assert (options["app"], options["arguments"]) == ("-m main", rest)
 
 
 def test_a_strategy_must_be_built_by_a_function():

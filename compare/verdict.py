@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from .direction import find_direction, is_score, is_training_metric
@@ -25,6 +25,10 @@ from .record import PLAIN
 _Kind = Literal["worse", "no visible loss", "undecided", "failed"]
 
 _ONE_RUN = "This is one run; more seeds (--seeds 3) measure the noise."
+_NO_PROGRESS = (
+    "Plain Flower itself improves no metric beyond the noise; train and evaluate for "
+    "more rounds."
+)
 _FIXED_SEED = (
     "This counts as one run; to measure the noise, remove the app's fixed seeds, such "
     "as torch.manual_seed(42)."
@@ -79,6 +83,8 @@ def judge_setting(results: Measurements, name: str) -> Verdict:
     elif not findings.losses and effect.num_seeds > 1 and not results.has_fixed_seed:
         kind, conclusion = _bound_loss(findings)
         parts.append(conclusion)
+    elif not any(map(_has_improved, findings.evidence)):
+        parts.append(_NO_PROGRESS)
     if findings.evidence and results.has_fixed_seed:
         parts.append(_FIXED_SEED)
     elif findings.evidence and effect.num_seeds == 1:
@@ -216,6 +222,11 @@ def _ask_for_direction(found: Evidence) -> str:
     side = "higher" if found.difference > 0 else "lower"
     option = shlex.quote(f"{found.metric.partition(' ')[2]}={side}")
     return f"If {side} is better, pass --direction {option}."
+
+
+def _has_improved(found: Evidence) -> bool:
+    """Return whether plain Flower improves a metric, whatever the setting does."""
+    return replace(found, harm=0.0, margin=0.0).shows_training
 
 
 def _bound_loss(findings: _Findings) -> tuple[_Kind, str]:

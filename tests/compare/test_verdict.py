@@ -62,6 +62,20 @@ def test_an_app_that_does_not_learn_clears_nothing():
     assert comparison.verdicts["x"].kind == "undecided"
 
 
+@pytest.mark.parametrize("gaps", [[0], [0, 0, 0]])
+@pytest.mark.parametrize("first", [0.1, 0.8 - 1e-6, 0.8, 0.9])
+def test_any_number_of_seeds_shows_that_plain_flower_has_not_learned(gaps, first):
+    comparison = compare(gaps)
+    for run in comparison.runs[PLAIN]:
+        run.reported[METRIC][0] = first
+    sentence = comparison.verdicts["x"].sentence
+    assert ("Plain Flower itself improves no metric" in sentence) == (first > 0.1)
+
+
+def test_a_large_loss_in_one_run_does_not_hide_plain_flowers_progress():
+    assert "improves no metric" not in compare([-0.6]).verdicts["x"].sentence
+
+
 def test_a_violation_says_whether_noise_explains_it():
     assert "can explain" in compare([-0.1, 0.05], accuracy=0.01).list_violations()[0]
     assert "more than noise" in compare([-0.1] * 2, accuracy=0.01).list_violations()[0]

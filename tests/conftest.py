@@ -23,10 +23,14 @@ import pytest
 pytest.register_assert_rewrite("tests.support")
 pytest_plugins = ["tests.support.installed_wheel"]
 
-# Fixed examples and no deadline, so that only a change in the code can fail a test.
+# Fixed examples and no time limits, so that only a change in the code can fail a test.
 examples = 100 if "CI" in os.environ else 30
 hypothesis.settings.register_profile(
-    "fixed", derandomize=True, deadline=None, max_examples=examples
+    "fixed",
+    derandomize=True,
+    deadline=None,
+    max_examples=examples,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("fixed")
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import gc
-import time
 from threading import Event
 
 import numpy as np
@@ -22,6 +21,7 @@ from flwr.server.strategy import FedAvg
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
+from tests.support.clock import NEARLY_STOPPED, Clock
 from tests.support.downlink_runs import downlink_of, read_reference
 from tests.support.legacy_runs import (
     Counting,
@@ -203,19 +203,21 @@ def test_rounds_without_compression_are_counted():
 
 
 @pytest.mark.parametrize(("round_timeout", "node_timeout"), [(1.0, 600), (None, 1.0)])
-def test_a_registration_that_never_returns_times_out(round_timeout, node_timeout):
-    proxies, thaw, timeouts = wrapped(), Event(), []
+def test_a_registration_that_never_returns_times_out(
+    round_timeout, node_timeout, monkeypatch
+):
+    Clock(monkeypatch, NEARLY_STOPPED)  # the other clients meet their deadlines
+    proxies, thaw, timeouts, returned = wrapped(), Event(), [], []
 
     def freeze(ins, timeout, group_id):
         timeouts.append(timeout)
-        thaw.wait(60)
+        returned.append(thaw.wait(120))
 
     proxies[0].get_properties = freeze
     strategy = Compressed(Counting(), "identity()", node_timeout=node_timeout)
-    begin = time.monotonic()
     build(strategy, proxies).fit(2, round_timeout)
+    assert not returned
     thaw.set()
-    assert time.monotonic() - begin < 30
     assert (timeouts, strategy.counts) == ([1.0], [(3, 0)] * 2)
 
 

@@ -371,16 +371,15 @@ class Compressed(Strategy):
     def summary(self) -> None:
         """Log the compression settings, then the inner strategy's summary."""
         settings = self._run_settings
-        codec = "uncompressed" if settings.uplink is None else settings.uplink.codec
-        log(INFO, "\t├──> Uplink: %s", codec)
+        run = self._current_run
+        downlink = settings.describe_downlink()
+        if run is not None:  # the run knows the model
+            model = Model({"": run.progress.arrays})
+            if not run.state.downlink.compresses_model(model):
+                downlink = "uncompressed"
+        log(INFO, "\t├──> Uplink: %s", settings.describe_uplink())
         log(INFO, "\t├──> Feedback: %s", settings.feedback)
-        downlink: object = settings.downlink
-        if downlink is not None and settings.auto_downlink:
-            downlink = AUTO  # it depends on the size of the model
-        if self._current_run is not None:  # the run knows the model
-            model = Model({"": self._current_run.progress.arrays})
-            downlink = self._current_run.state.downlink.describe(model)
-        log(INFO, "\t├──> Downlink: %s", downlink or "uncompressed")
+        log(INFO, "\t├──> Downlink: %s", downlink)
         if settings.moments is not None:
             log(INFO, "\t├──> Moments: %s", settings.moments)
         self.inner.summary()
@@ -483,7 +482,6 @@ class Compressed(Strategy):
         if is_deployed():
             run.cache_models_on_clients()
 
-        self._log_start(run, num_rounds)
         if evict:
             run.state.evict(evict)
         run.save_checkpoint()  # so that no request ID is ever used twice
@@ -498,6 +496,9 @@ class Compressed(Strategy):
             evaluate_fn,
             should_stop,
         )
+        _log_sampling_seed(run)
+        arguments.log_header(type(self.inner).__name__, run.progress.arrays)
+        self.summary()
         with device_of_app(), self._running():  # subclasses may override those methods
             result = run_rounds(
                 self,
@@ -522,12 +523,6 @@ class Compressed(Strategy):
             and traits.can_defer_evaluation(self.inner)
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
         )
-
-    def _log_start(self, run: Run, num_rounds: int) -> None:
-        if run.progress.round < num_rounds:  # a resumed run may be complete
-            log(INFO, "Compressed: starting with round %s", run.progress.round + 1)
-            _log_sampling_seed(run)
-        self.summary()
 
     def _samples_freely(self, *grids: object) -> bool:
         """Return whether no strategy, subclass or Grid of the app picks recipients."""

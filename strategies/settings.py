@@ -82,6 +82,8 @@ class Settings:
         Whether the server optimizer is FedAdam or a relative.
     has_clipping_defaults : bool
         Whether a default has been replaced, because clients clip their updates.
+    preset_name : str
+        A key of `PRESETS`.
     is_clipped : bool
         Whether the strategy relies on client-side clipping.
     variates_downlink : Scheduled, optional
@@ -111,6 +113,7 @@ class Settings:
     has_adaptive_optimizer: bool
     is_private: bool
     has_clipping_defaults: bool
+    preset_name: str = DEFAULT_PRESET
     is_clipped: bool = False
     variates_downlink: Scheduled | None = None
 
@@ -167,6 +170,7 @@ class Settings:
             feedback = feedbacks.named(feedback)
         if isinstance(weight_key, _Default):
             weight_key = traits.weight_key(strategy)
+        preset = str(preset).strip().lower()
         selected = _select_preset(who, preset, strategy, feedback)
 
         # The strategy also decides whether the server needs each client's own update.
@@ -210,6 +214,7 @@ class Settings:
             has_adaptive_optimizer=traits.has_adaptive_optimizer(strategy),
             is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
             has_clipping_defaults=has_clipping_defaults,
+            preset_name=preset,
             is_clipped=is_clipped,
             variates_downlink=variates_downlink,
         )
@@ -245,6 +250,28 @@ class Settings:
     def compressor_seed(self) -> int:
         """The seed of the compressors' random numbers, from which clients get keys."""
         return 0 if self.seed is None else self.seed
+
+    def describe_uplink(self) -> str:
+        """Return the uplink for the log: a preset by its name."""
+        uplink = self.uplink
+        if uplink is None:
+            return "uncompressed"
+        if not uplink.is_default:
+            return str(uplink.codec)
+        preset = self._describe_preset()
+        if defaults.is_auto(uplink.auto_text):
+            return preset
+        return f"{' '.join(uplink.auto_text.split())}, with {preset}"
+
+    def describe_downlink(self) -> str:
+        """Return the downlink for the log: a preset by its name."""
+        if self.downlink is None:
+            return "uncompressed"
+        return self._describe_preset() if self.auto_downlink else str(self.downlink)
+
+    def _describe_preset(self) -> str:
+        note = " for a server optimizer" if self.has_server_optimizer else ""
+        return f'preset "{self.preset_name}"{note}'
 
     def with_uplink(self, **changes: Any) -> Self:
         """Return a copy in which some fields of the `Uplink` are replaced."""
@@ -294,7 +321,7 @@ def _parse_uplink(
 
 def _select_preset(who: str, name: str, strategy: object, feedback: Feedback) -> Preset:
     """Return a preset, with its spec strings for the strategy and error feedback."""
-    preset = defaults.PRESETS.get(str(name).strip().lower())
+    preset = defaults.PRESETS.get(name)
     if preset is None:
         names = " or ".join(f'preset="{known}"' for known in defaults.PRESETS)
         msg = (

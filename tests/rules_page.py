@@ -11,7 +11,7 @@ PAGE = Path(__file__).parents[1] / "docs" / "lossless-arrays.md"
 #: A table's mark names its first and its last reason.
 _TABLE = re.compile(r"^(<!-- reasons: (\S+)\.\.(\S+) -->\n)(?:\|.*\n)*", re.MULTILINE)
 #: Settings and wildcards, which Markdown must show as code.
-_CODE = re.compile(r"\w+=(?:\[\.\.\.\]|True)?|\*")
+_CODE = re.compile(r'\w+=(?:\[\.\.\.\]|True|"\w+")?|\*')
 
 
 def _format_row(reason: Reason, *, shows_mode: bool) -> str:

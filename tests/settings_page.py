@@ -30,23 +30,21 @@ _INTRODUCTION = """\
 For advice, see [Checking and tuning](tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
 """
-_COMPACT = defaults.PRESETS["compact"]
+_PRESET_ROWS = "".join(
+    f'| `preset="{name}"` | `{uplink}` | `{downlink}` |\n'
+    for name, (uplink, downlink) in defaults.PRESETS.items()
+)
 _DEFAULTS = f"""\
 ## Default compressors
 
-The first row that applies selects what `"auto"` stands for. With Flower's
-[client-side clipping](privacy.md#central-differential-privacy), the uplink is top-k in
-every row.
+`"auto"` stands for these spec strings, and for [their
+protections](tuning.md#what-each-setting-protects).
 
 | Case | Uplink | Downlink |
 |---|---|---|
-| [control variates](downlink.md#control-variates) | `{defaults.VARIATES_UPLINK}` | \
-`{defaults.VARIATES_DOWNLINK}` |
-| [server optimizer](tuning.md#server-optimizers) | `{defaults.MOMENTUM_UPLINK}` | \
+{_PRESET_ROWS}\
+| the first two with a server optimizer | `{defaults.MOMENTUM_UPLINK}` | \
 `{defaults.MOMENTUM_DOWNLINK}` |
-| `feedback="plain"` | `{defaults.MOMENTUM_UPLINK}` | the preset's |
-| `preset="compact"` | `{_COMPACT.uplink}` | `{_COMPACT.downlink}` |
-| `preset="default"` | `{defaults.DEFAULT_UPLINK}` | `{defaults.DEFAULT_DOWNLINK}` |
 """
 _ENVIRONMENT = """\
 ## Environment variables

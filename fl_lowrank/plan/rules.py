@@ -76,6 +76,7 @@ class Rule:
     is_expected: bool = False
 
 
+_FEWER_BYTES = 'preset="compact", or a looser spec string, sends fewer bytes'
 _OVERRIDE = "a rule for its name in uplink= and downlink= compresses it anyway"
 
 
@@ -394,14 +395,14 @@ class Reason(StrEnum):
         "delta",
         Mode.COMPRESSED,
         "holds a delta instead of new values, and is compressed as it is",
-        "a smaller ratio or a larger nmse in uplink= sends fewer bytes",
+        _FEWER_BYTES,
         up=lambda a: a.is_delta,
         is_expected=True,
     )
     INITIAL = Rule(
         "initial",
         Mode.COMPRESSED,
-        "is part of a client's first message, which takes about a fifth of its size",
+        "is part of a client's first message, which holds the whole model",
         "initial_arrays= on the clients lets them load it themselves",
         down=lambda a: a.is_initial,
         is_expected=True,
@@ -411,7 +412,7 @@ class Reason(StrEnum):
         Mode.COMPRESSED,
         "is compressed as the spec string says; the first rounds get more bytes, for "
         "accuracy",
-        "a smaller ratio or a larger nmse in uplink= or downlink= sends fewer bytes",
+        _FEWER_BYTES,
         name=lambda _: True,
         is_expected=True,
     )

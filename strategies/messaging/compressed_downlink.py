@@ -57,11 +57,9 @@ class CompressedDownlink(PlainDownlink):
     is_private: bool
     compresses = True
 
-    def describe(self, model: Model) -> str:
+    def compresses_model(self, model: Model) -> bool:
         """See `PlainDownlink`."""
-        if model.num_bytes < self.min_bytes:
-            return super().describe(model)
-        return str(self.server.requirements.spec)
+        return model.num_bytes >= self.min_bytes
 
     def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
         """See `PlainDownlink`."""

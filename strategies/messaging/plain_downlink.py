@@ -61,9 +61,9 @@ class PlainDownlink:
     #: Whether clients are sent deltas, so that the server tracks what they hold.
     compresses = False
 
-    def describe(self, model: Model) -> str:
-        """Return how a model is sent, for the log."""
-        return "uncompressed"
+    def compresses_model(self, model: Model) -> bool:
+        """Return whether a model is sent compressed, for the log."""
+        return False
 
     def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
         """Take the lossless arrays and the observations, which change during a run."""

@@ -49,6 +49,16 @@ class RunArguments:
     def __post_init__(self) -> None:
         retry_on_server_errors(self.grid, self.timeout)
 
+    def log_header(self, strategy_name: str, arrays: ArrayRecord) -> None:
+        """Log the lines with which Flower's ``Strategy.start`` begins."""
+        size = sum(len(array.data) for array in arrays.values())
+        log(INFO, "Starting %s strategy:", strategy_name)
+        log(INFO, "\t├── Number of rounds: %s", self.num_rounds)
+        log(INFO, "\t├── ArrayRecord (%.2f MB)", size / 2**20)
+        configs = {"train": self.train_config, "evaluate": self.evaluate_config}
+        for purpose, config in configs.items():
+            log(INFO, "\t├── ConfigRecord (%s): %s", purpose, _format_config(config))
+
     def evaluate(self, progress: TrainingProgress) -> None:
         """Call the app's ``evaluate_fn``, and record its metrics."""
         if self.evaluate_fn is None:
@@ -80,6 +90,13 @@ class RunArguments:
             return False
         log(INFO, "Stopping early after round %s", round_)
         return True
+
+
+def _format_config(config: ConfigRecord) -> str:
+    """Format a config for the log, without the content of its bytes."""
+    shown = {k: "<bytes>" if isinstance(v, bytes) else v for k, v in config.items()}
+    pairs = ", ".join(f"'{key}': {value}" for key, value in shown.items())
+    return "{" + pairs + "}" if shown else "(empty!)"
 
 
 def run_rounds(

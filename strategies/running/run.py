@@ -357,9 +357,9 @@ class Run:
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""
         if self.compresses:
-            codec = self.state.uplink.codec
+            uplink = self.settings.describe_uplink()
             feedback = self.state.feedback_state.feedback
-            log(INFO, "%s: %s, feedback %s", self.settings.who, codec, feedback)
+            log(INFO, "%s: %s, feedback %s", self.settings.who, uplink, feedback)
 
     def log_summary_after(self, owner: object) -> None:
         """Log the summary when an object is released, if the app has its own loop."""

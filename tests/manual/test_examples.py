@@ -161,7 +161,7 @@ def test_the_app_of_the_deployment_guide_resumes(caplog, quickstart, tmp_path):
     for num_rounds in 2, 4:
         context = Context(1, 0, {}, RecordDict(), {"num-rounds": num_rounds})
         server(LoopbackGrid(client["app"], 2), context)
-    assert "starting with round 3" in caplog.text
+    assert "run.ckpt, after round 2" in caplog.text
     model = ArrayRecord(torch.load(tmp_path / "fl" / "run" / "model.pt"))
     assert names["task"].evaluate(4, model)["accuracy"] > 0.8
 
@@ -170,7 +170,7 @@ def test_the_advice_for_lost_accuracy_is_more_precise_in_every_round():
     def add_noise(weight):
         return step(weight) + 0.02 * torch.randn_like(weight)
 
-    advice = find_block("tuning.md", 'uplink="waterfill').splitlines()[0]
+    advice = find_block("tuning.md", 'preset="precise"')
     names = {"Compressed": Compressed, "FedAvg": create_fedavg}
     exec(advice, names)
     errors = []

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.ci
 SHAPE = 100, 80
 
 
-def list_reasons(last_improvement):
+def list_reasons(last_improvement, **settings):
     """Return the ledger's reasons if one of three sites stops improving."""
     rounds, best = Counter(), {}
 
@@ -26,7 +26,7 @@ def list_reasons(last_improvement):
             best[site] = {"w": arrays["w"] + change}
         return best[site]
 
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
     arrays = record_of(w=noise(0, SHAPE))
     train(strategy, app_of(step), num_nodes=3, arrays=arrays, num_rounds=8)
     return {row["reason"] for row in strategy.ledger.arrays()}, strategy.ledger.round(8)
@@ -44,3 +44,8 @@ def test_replies_that_have_always_been_equal_count_as_recomputed():
     reasons, last = list_reasons(last_improvement=1)
     assert "recomputed" in reasons
     assert last["bytes_up"] > np.prod(SHAPE) * 3  # that site's reply is lossless
+
+
+def test_a_rule_keeps_the_downlink_compressed_beside_such_a_site():
+    _, last = list_reasons(last_improvement=1, downlink="w: auto; *: auto")
+    assert last["bytes_down"] < last["bytes_down_dense"] / 4

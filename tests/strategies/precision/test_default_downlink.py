@@ -102,7 +102,7 @@ def test_downlink_spec_is_logged(caplog: pytest.LogCaptureFixture) -> None:
         arrays = record_of(w=np.zeros(size, np.float32))
         train(strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1)
     found = [line.partition("Downlink: ")[2] for line in caplog.messages]
-    expected = ["auto", DEFAULT_DOWNLINK, DEFAULT_DOWNLINK, "uncompressed"]
+    expected = ['preset "default"'] * 3 + ["uncompressed"]
     assert list(filter(None, found)) == expected
 
 

@@ -32,11 +32,15 @@ def test_documented_tests_pass(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "testing.md").read_text("utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     (tmp_path / "test_app.py").write_text(code)
-    paths = os.pathsep.join(map(str, (ROOT, ROOT / "examples" / "quickstart")))
+    quickstart = (ROOT / "docs" / "quickstart.md").read_text("utf-8")
+    for name, code in re.findall(
+        r"`(\S+)`:\n\n```\w+\n(.*?)```", quickstart, re.DOTALL
+    ):
+        (tmp_path / name).write_text(code)
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--rootdir", str(tmp_path), "."],
         cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": paths, "OMP_NUM_THREADS": "1"},
+        env={**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
         check=False,

@@ -20,12 +20,13 @@ from torch import Tensor, nn
 from fl_lowrank.clients import CompressionMod, ConsensusMod, load_moments, moments_of
 
 from . import require_packages
+from .client_failures import label_exceptions, label_exceptions_mod
 from .config import Settings
 from .connecting import PartitionInfo, report_partition
 from .data import Partitioning, load_dataset, partition_dataset
 from .decentralised import client
 from .decentralised.arguments import parse_run_arguments
-from .device_reports import DEVICE_KEY, explain_full_gpu, report_device
+from .device_reports import DEVICE_KEY, report_device
 from .models import build_model
 from .training import (
     OPTIMIZERS,
@@ -42,6 +43,7 @@ _HELD_OUT = 0.1
 _GRADIENT_SAMPLES = 256
 
 
+@label_exceptions()
 def local_gradient(
     parameters: dict[str, Tensor], msg: Message, context: Context
 ) -> dict[str, Tensor]:
@@ -57,7 +59,8 @@ def local_gradient(
     generator.manual_seed(_seed(settings.seed, partition, server_round))
     drawn = torch.randperm(len(y), generator=generator)[:_GRADIENT_SAMPLES]
     drawn = drawn.to(y.device)
-    return loss_gradient(_model(settings, parameters), x[drawn], y[drawn])
+    model = _model(settings, parameters)
+    return loss_gradient(model, x[drawn], y[drawn], settings.batch_size)
 
 
 def initial_arrays(context: Context) -> ArrayRecord:
@@ -75,7 +78,7 @@ app = ClientApp(
     mods=[
         CompressionMod(gradient=local_gradient, initial_arrays=initial_arrays),
         ConsensusMod(),
-        explain_full_gpu,
+        label_exceptions_mod,
     ]
 )
 app.query()(report_partition)

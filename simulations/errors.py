@@ -1,17 +1,24 @@
-"""The exception of the simulations, and name lookups that raise it."""
+"""The exception of the simulations, and helpers for its messages."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from typing import TypeVar
 
 from fl_lowrank.parsing import names
 
 Value = TypeVar("Value")
+_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class SimulationError(Exception):
     """A run cannot start or continue; the message is one sentence for the user."""
+
+
+def strip_colours(text: str) -> str:
+    """Remove the colour codes from a message of Flower or Ray."""
+    return _COLOUR.sub("", text)
 
 
 def match_name(table: Collection[str], name: str, what: str) -> str:

@@ -92,7 +92,9 @@ class RoundRecorder:
         if server_round > 0:
             entry["array_bytes"] = self._strategy.array_bytes
             entry["devices"] = sorted(self._strategy.devices)
+            entry["num_lost"] = self._strategy.num_lost
             self._strategy.devices.clear()
+            self._strategy.num_lost = 0
         if self._clock is not None:
             entry["hours"] = self._clock.now / 3600.0
         self._folder.append_round(entry | {"seconds": now - self._last})

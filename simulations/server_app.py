@@ -11,9 +11,12 @@ from flwr.app import ArrayRecord, Context
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Result
 
+from fl_lowrank.flower.internals import is_deployed
+from fl_lowrank.strategies.nodes.waiting import unwrap_grid
 from fl_lowrank.tools.testing import TimedGrid
 
 from . import require_packages
+from .client_failures import FailFastGrid
 from .config import Settings
 from .connecting import wait_for_clients
 from .data import Dataset, load_dataset, partition_dataset
@@ -40,6 +43,8 @@ def main(grid: Grid, context: Context) -> None:
 def run_federated(grid: Grid, settings: Settings) -> Result:
     """Run federated training over any grid, and write the result files."""
     folder = RunFolder.named(settings.out)
+    if not is_deployed():
+        grid = FailFastGrid(grid)
     try:
         if settings.decentralised:
             asked = parse_run_arguments(settings.decentralised, settings.out)
@@ -66,7 +71,8 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     first_round = None if done is None else done.round + 1
     shapes = {name: array.shape for name, array in initial.items()}
     folder.write_start(settings, statistics, first_round, shapes)
-    clock = grid if isinstance(grid, TimedGrid) else None
+    innermost = unwrap_grid(grid)
+    clock = innermost if isinstance(innermost, TimedGrid) else None
     rounds = RoundRecorder(model, data, strategy, folder, settings, clock)
     if done is not None:
         rounds.resume_from(done)

@@ -19,6 +19,8 @@ from .devices import NO_GPU, find_cuda_problem
 from .errors import SimulationError, choose
 
 _EVALUATION_BATCH_SIZE = 256
+#: BatchNorm's error for one sample with a 1 x 1 feature map, as in a ResNet on digits.
+_SINGLE_VALUE = "Expected more than 1 value per channel"
 
 PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
@@ -120,8 +122,13 @@ def train_locally(
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
     for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
         batch = chosen.to(y.device)
-        with autocast_to(precision, y.device):
-            loss = functional.cross_entropy(model(x[batch]), y[batch])
+        try:
+            with autocast_to(precision, y.device):
+                loss = functional.cross_entropy(model(x[batch]), y[batch])
+        except ValueError as error:
+            if len(batch) < batch_size and _SINGLE_VALUE in str(error):
+                continue  # BatchNorm cannot train on an epoch's one leftover sample
+            raise
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -137,16 +144,29 @@ def _batches(count: int, size: int, seed: int) -> Iterator[Tensor]:
         yield from torch.randperm(count, generator=generator).split(size)
 
 
-def loss_gradient(model: nn.Module, x: Tensor, y: Tensor) -> dict[str, Tensor]:
-    """Return the gradient of the mean cross-entropy over all samples, as one batch.
+def loss_gradient(
+    model: nn.Module, x: Tensor, y: Tensor, batch_size: int | None = None
+) -> dict[str, Tensor]:
+    """Return the gradient of the mean cross-entropy over all samples.
 
-    The model is put into training mode, and stays in it.
+    The gradient is accumulated over batches of up to `batch_size` samples, so that it
+    needs no more memory than a training step. The model is left in training mode.
     """
     model.train()
     x = channels_last(model, x)
     names, parameters = zip(*model.named_parameters(), strict=True)
-    loss = functional.cross_entropy(model(x), y)
-    return dict(zip(names, torch.autograd.grad(loss, parameters), strict=True))
+    totals = [torch.zeros_like(p) for p in parameters]
+    # Batches of equal size, with the two samples that BatchNorm may need.
+    num_batches = math.ceil(len(y) / (batch_size or len(y)))
+    num_batches = max(min(num_batches, len(y) // 2), 1)
+    for batch_x, batch_y in zip(
+        x.tensor_split(num_batches), y.tensor_split(num_batches), strict=True
+    ):
+        loss = functional.cross_entropy(model(batch_x), batch_y)
+        gradients = torch.autograd.grad(loss, parameters)
+        for total, gradient in zip(totals, gradients, strict=True):
+            total.add_(gradient, alpha=len(batch_y) / len(y))
+    return dict(zip(names, totals, strict=True))
 
 
 @torch.no_grad()

@@ -11,15 +11,17 @@ from .summary import Summary
 
 #: Settings that define the task. Runs that differ in one are not comparable.
 _TASK = ("dataset", "model", "train-samples", "partition")
+_MAX_ROUNDS = 10
 
 
 def notes(summaries: Sequence[Summary]) -> Iterator[str]:
-    """Yield the footnotes: incomplete runs, differing settings, and the devices."""
+    """Yield the footnotes: incomplete runs, lost updates, differences and devices."""
     for summary in summaries:
         done = summary.num_rounds
         asked = summary.config.get("run_config", {}).get("num-rounds", done)
         if done < asked:
             yield f"{summary.name}: only {done} of {asked} rounds were completed."
+        yield from _lost_updates(summary)
     yield from _differences(
         "number of rounds", {s.name: str(s.num_rounds) for s in summaries}
     )
@@ -40,6 +42,28 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
     if len(set(devices.values())) == 1:
         yield f"Clients trained on: {next(iter(devices.values()))}."
     yield from _differences("the clients' devices", devices)
+
+
+def _lost_updates(summary: Summary) -> Iterator[str]:
+    """Count the updates of all seeds that did not enter the model, and name rounds."""
+    entries = [entry for rounds in summary.runs for entry in rounds]
+    rejected = sum(entry.get("dropped", 0) for entry in entries)
+    # Older result files know only of the rejected updates.
+    lost = max(sum(entry.get("num_lost", 0) for entry in entries), rejected)
+    if not lost:
+        return
+    used = sum(entry.get("num_replies", 0) for entry in entries) - rejected
+    rounds = sorted(
+        {e["round"] for e in entries if e.get("num_lost") or e.get("dropped")}
+    )
+    named = ", ".join(map(str, rounds[:_MAX_ROUNDS]))
+    if len(rounds) > _MAX_ROUNDS:
+        named += f" and {len(rounds) - _MAX_ROUNDS} more"
+    yield (
+        f"{summary.name}: {lost - rejected} missing and {rejected} rejected of "
+        f"{used + lost} updates, in round{'s' if len(rounds) > 1 else ''} {named}; the "
+        "run's log has the reasons."
+    )
 
 
 def _differences(what: str, values: Mapping[str, str]) -> Iterator[str]:

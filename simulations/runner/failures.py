@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from ..client_failures import ClientError
 from ..devices import OUT_OF_MEMORY
-from ..errors import SimulationError
+from ..errors import SimulationError, strip_colours
 from ..results import RunFolder
 
 LOG_NAME = "log.txt"
-_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 #: Ray's message when its startup times out. The limit cannot be configured.
 _RAY_LATE = "node timed out during startup"
 _CLIENT_ERROR = re.compile(r"Received error in reply from node \d+: (.*)")
@@ -36,18 +36,23 @@ def raise_recorded_error(folder: Path, fewer_processes: str) -> None:
     """Raise the error that the ServerApp recorded in error.json, if there is one.
 
     The first client error in the log is appended as a hint. `fewer_processes` is the
-    flag that leaves each process more GPU memory.
+    flag that leaves each process more GPU memory; empty if each has a whole GPU.
     """
     error = RunFolder(folder).read("error.json")
     if error is None:
         return
     log_path = folder / LOG_NAME
     if OUT_OF_MEMORY in str(error["message"]):
-        raise SimulationError(
-            f"a client {OUT_OF_MEMORY}: give each process more of it with "
-            f"{fewer_processes}, or lower --batch-size; see {log_path}."
-        )
+        remedy = "lower --batch-size, or choose a smaller --model"
+        if fewer_processes:
+            remedy = f"give each process more of it with {fewer_processes}, or {remedy}"
+        raise SimulationError(f"a client {OUT_OF_MEMORY}: {remedy}; see {log_path}.")
     message = " ".join(str(error["message"]).split()).rstrip(".")
+    if error["type"] == ClientError.__name__:
+        raise SimulationError(
+            f"{message}; see {log_path}. To continue the run, repeat the command with "
+            "--resume and the folder's --name."
+        )
     if error["type"] != SimulationError.__name__:
         message = f"{error['type']}: {message}"
     client = _CLIENT_ERROR.search(_read(log_path))
@@ -66,4 +71,4 @@ def _read(log_path: Path, begin: int = 0) -> str:
     if not log_path.exists():
         return ""
     text = log_path.read_bytes()[begin:].decode("utf-8", errors="replace")
-    return _COLOUR.sub("", text)
+    return strip_colours(text)

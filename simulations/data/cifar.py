@@ -12,8 +12,11 @@ report, University of Toronto, 2009.
 
 from __future__ import annotations
 
+import pickle
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -23,11 +26,20 @@ from torch.nn import functional
 
 from ..errors import SimulationError
 from .dataset import DATA_VARIABLE, Dataset, data_folder
-from .download import download
+from .download import cache_folder, download
 from .reading import checked_labels
 
 _SIDE = 32
 _ATLASES = {"train": [f"train_{i}" for i in range(1, 6)], "test": ["test"]}
+#: The files of the downloaded archives, by number of classes and split.
+_BATCHES = {
+    10: {
+        "train": [f"cifar-10-batches-py/data_batch_{i}" for i in range(1, 6)],
+        "test": ["cifar-10-batches-py/test_batch"],
+    },
+    100: {"train": ["cifar-100-python/train"], "test": ["cifar-100-python/test"]},
+}
+_ARRAY_NAMES = ("_reconstruct", "ndarray", "dtype")
 
 
 @dataclass(frozen=True)
@@ -91,9 +103,35 @@ def _named_folder(which: _Variant) -> Path | None:
 def _downloaded(
     which: _Variant, split: str
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    # A file may be missing, or cut short. torchvision then restores it.
+    with suppress(OSError, EOFError, pickle.UnpicklingError):
+        return _read_batches(which, split)
     what = f"the WebP atlases and labels in {which.folder}/"
-    found, _ = download(which.torchvision_class, what, train=split == "train")
+    found = download(which.torchvision_class, what, train=split == "train")
     return found.data, np.asarray(found.targets, dtype=np.int64)
+
+
+class _ArrayUnpickler(pickle.Unpickler):
+    """Reads plain values and NumPy arrays, and calls nothing else."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module.partition(".")[0] != "numpy" or name not in _ARRAY_NAMES:
+            raise pickle.UnpicklingError(f"expected an array, found {module}.{name}")
+        return super().find_class(module, name)
+
+
+def _read_batches(
+    which: _Variant, split: str
+) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    """Read the authors' pickled batches, which torchvision has downloaded before."""
+    rows, labels = [], []
+    for name in _BATCHES[which.num_classes][split]:
+        with (cache_folder() / name).open("rb") as file:
+            batch = _ArrayUnpickler(file, encoding="latin1").load()
+        rows.append(batch["data"])
+        labels += batch["labels" if "labels" in batch else "fine_labels"]
+    images = np.concatenate(rows).reshape(-1, 3, _SIDE, _SIDE).transpose(0, 2, 3, 1)
+    return images, np.asarray(labels, dtype=np.int64)
 
 
 def _read(

@@ -9,6 +9,7 @@ Benchmarking Machine Learning Algorithms", 2017, arXiv 1708.07747.
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -18,7 +19,7 @@ from torch import Tensor
 
 from ..errors import SimulationError
 from .dataset import DATA_VARIABLE, Dataset, data_folder
-from .download import download
+from .download import cache_folder, download
 from .reading import checked_labels, find_files, read_unpacked
 
 # Mean and standard deviation of the training pixels, scaled to [0, 1].
@@ -32,16 +33,19 @@ def load_fashion_mnist() -> Dataset:
 
     Images are standardized, and have the shape (1, 28, 28).
     """
-    named = data_folder()
-    folder = _downloaded_folder() if named is None else named / "fashion-mnist"
+    if named := data_folder():
+        return _read_dataset(named / "fashion-mnist")
+    folder = cache_folder() / "FashionMNIST" / "raw"
+    with suppress(SimulationError):  # the download is missing or incomplete
+        return _read_dataset(folder)
+    download("FashionMNIST", "the four idx .gz files in fashion-mnist/")
+    return _read_dataset(folder)
+
+
+def _read_dataset(folder: Path) -> Dataset:
     train_x, train_y = _read(folder, "train")
     test_x, test_y = _read(folder, "t10k")
     return Dataset(train_x, train_y, test_x, test_y, num_classes=10)
-
-
-def _downloaded_folder() -> Path:
-    _, root = download("FashionMNIST", "the four idx .gz files in fashion-mnist/")
-    return root / "FashionMNIST" / "raw"
 
 
 def _read(folder: Path, split: str) -> tuple[Tensor, Tensor]:

@@ -1,8 +1,10 @@
-# Requires only make and Python 3.11 to 3.14.
+# Requires only make, and Python 3.11 to 3.14 with ensurepip, pip or uv.
 SHELL := /bin/sh
-PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3.14 python3; do \
-	$$p -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
-	2>/dev/null && echo $$p && break; done)
+# A Python with ensurepip is preferred; those of Ubuntu and Colab lack it.
+PYTHON ?= $(shell for m in ensurepip venv; do \
+	for p in python3.11 python3.12 python3.13 python3.14 python3; do \
+	$$p -c "import $$m, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))" \
+	2>/dev/null && echo $$p && exit; done; done)
 BIN := .venv/bin
 READY := .venv/.ready
 # A cached page would not repeat its warnings, so each build starts afresh.
@@ -14,6 +16,8 @@ export FLWR_DISABLE_UPDATE_CHECK := 1
 # Cache bytecode: a run starts many processes, and recompiling PyTorch and Flower in each
 # of them takes minutes.
 export PYTHONDONTWRITEBYTECODE :=
+# A notebook's plotting backend is not installed in .venv.
+unexport MPLBACKEND
 # The workers already use all cores.
 test slow: export OMP_NUM_THREADS := 1
 
@@ -62,14 +66,33 @@ reference: $(READY)
 	$(SPHINX) --define root_doc=index --define 'include_patterns=*.rst' \
 	docs/reference docs/reference/html
 
+# Gives .venv its own pip by the first means that the machine has. The machine's pip may
+# be too old to install into another environment, so it only fetches a temporary pip.
+define ADD_PIP
+has() { "$$@" --version >/dev/null 2>&1; }; \
+has $(BIN)/python -m pip && exit; \
+has $(BIN)/python -m ensurepip && exec $(BIN)/python -m ensurepip --default-pip >/dev/null; \
+has uv && exec uv pip install --quiet --python $(BIN)/python pip; \
+for pip in "$(PYTHON) -m pip" pip3 pip; do \
+	has $$pip || continue; \
+	$$pip install --quiet --disable-pip-version-check --upgrade --target .venv/first pip && \
+	PYTHONPATH=.venv/first $(BIN)/python -m pip install --quiet --ignore-installed pip && \
+	rm -r .venv/first; exit; \
+done; \
+package=$$($(BIN)/python -c 'import sys; print("python3.%d-venv" % sys.version_info[1])'); \
+echo "make: expected ensurepip, pip or uv, found none; on Debian and Ubuntu, run: sudo apt install $$package" >&2; \
+exit 1
+endef
+
 # uv is much faster than pip. The editable install is repeated only when a requirement
 # changes.
 $(READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { \
-	echo "make: expected Python 3.11 to 3.14 with ensurepip on the PATH, found none; install one, or run make PYTHON=/path/to/python" >&2; \
+	echo "make: expected Python 3.11 to 3.14 on the PATH, found none; install one, or run make PYTHON=/path/to/python" >&2; \
 	exit 1; }
 	@echo "Installing PyTorch, Flower and the tools into .venv: several GB and a few minutes, the first time only."
-	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	test -x $(BIN)/python || $(PYTHON) -m venv --without-pip .venv
+	@$(ADD_PIP)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	$(BIN)/uv pip install --python $(BIN)/python -c constraints.txt -e '.[dev]'
 	@touch $@

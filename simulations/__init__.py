@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from importlib.util import find_spec
+
+# A notebook passes its plotting backend on to the commands that it starts. In another
+# environment that backend is missing, and importing matplotlib fails.
+if "ipykernel" not in sys.modules:
+    os.environ.pop("MPLBACKEND", None)
 
 #: Import names of the packages that the extra ``simulations`` installs.
 PACKAGES = (

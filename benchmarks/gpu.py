@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import platform
 import subprocess
 import sys
@@ -31,9 +32,11 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from simulations.devices import describe_device, find_cuda_problem
+from simulations.devices import NO_GPU, VISIBLE_GPUS, describe_device
+from simulations.errors import SimulationError
 from simulations.models import build_model
 from simulations.results import RunFolder
+from simulations.runner.gpus import place_clients
 
 ROOT = Path(__file__).parents[1]
 #: The client's codec, the numerics and coders that it builds on, and random numbers.
@@ -95,11 +98,13 @@ def describe_machine() -> list[str]:
 
 
 def check_devices() -> str:
-    """Run a kernel on each GPU."""
-    lines = []
-    for index in range(max(torch.cuda.device_count(), 1)):
-        if problem := find_cuda_problem(index):
-            raise StepError(problem)
+    """Run a kernel on each GPU, after hiding the full and unusable ones."""
+    placement = place_clients("auto")
+    if not placement.num_gpus:
+        raise StepError(placement.note.partition(": ")[2] or NO_GPU)
+    os.environ[VISIBLE_GPUS] = ",".join(placement.names or ())
+    lines = [placement.note.rstrip(".")] if placement.note else []
+    for index in range(placement.num_gpus):
         free, total = torch.cuda.mem_get_info(index)
         name = describe_device(torch.device("cuda", index))
         lines.append(f"{name}, {free / 1e9:.1f} of {total / 1e9:.1f} GB free")
@@ -108,7 +113,8 @@ def check_devices() -> str:
 
 def run_tests() -> str:
     """Run the `TESTS` that need a GPU; none may be skipped."""
-    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-m", "gpu", *TESTS]
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--color=no"]
+    command += ["-m", "gpu", *TESTS]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     lines = done.stdout.strip().splitlines() or ["pytest has printed nothing"]
     if done.returncode or "skipped" in lines[-1]:
@@ -235,7 +241,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         try:
             with quiet(logging.WARNING):
                 result, details = "passed", step()
-        except (StepError, RuntimeError) as error:  # the latter are those of CUDA
+        except (StepError, SimulationError, RuntimeError) as error:  # also CUDA's
             result, details, has_failed = "FAILED", " ".join(str(error).split()), True
         seconds = time.monotonic() - begin
         lines.append(f"| {name} | {result} | {seconds:.0f} s | {details} |")

@@ -63,7 +63,8 @@ def is_out_of_memory(error: BaseException) -> bool:
 def list_visible_gpus(count: int) -> list[str]:
     """Return the names by which `VISIBLE_GPUS` selects each of this process's GPUs."""
     listed = os.environ.get(VISIBLE_GPUS)
-    return listed.split(",")[:count] if listed else [str(i) for i in range(count)]
+    names = listed.split(",")[:count] if listed else range(count)
+    return [str(name).strip() for name in names]
 
 
 def describe_device(device: torch.device) -> str:
@@ -71,5 +72,5 @@ def describe_device(device: torch.device) -> str:
     if device.type != "cuda":
         return device.type
     index = device.index or 0
-    name = list_visible_gpus(index + 1)[index].strip()
+    name = list_visible_gpus(index + 1)[index]
     return f"cuda:{name} ({torch.cuda.get_device_name(index)})"

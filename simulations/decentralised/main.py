@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from rich.console import Console
 from ..command import run_command
 from ..errors import SimulationError
 from ..report.main import write_report
+from ..runner.gpus import use_usable_gpus
 from ..runner.parallel import process_context
 from ..runner.resuming import RequestedRun, runs_to_do
 from .arguments import OWN, DecentralisedArguments, read_arguments
@@ -37,7 +38,11 @@ def _run(arguments: DecentralisedArguments, console: Console) -> None:
     )
     console.print(_plan(arguments), markup=False, highlight=False, soft_wrap=True)
     start = time.monotonic()
-    failures = _run_all(runs, arguments.num_jobs)
+    devices = {run.device for run in runs} - {"cpu"}
+    # A name such as cuda:1 must keep its meaning, so then no GPU is hidden.
+    may_hide = devices in ({"auto"}, {"cuda"})
+    with use_usable_gpus(*devices) if may_hide else nullcontext():
+        failures = _run_all(runs, arguments.num_jobs)
     if len(failures) < len(runs) or not failures:
         write_report(root, console)
         console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")

@@ -15,6 +15,7 @@ from fl_lowrank.parsing import command as typed
 from ..command import run_command
 from ..errors import SimulationError
 from ..results import folder_name
+from ..runner.gpus import use_usable_gpus
 from .measured import Measured
 from .studies import STUDIES
 from .study import Settings
@@ -49,7 +50,8 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
         settings = dict(study.settings(found.full))
         if found.short:
             settings |= study.short
-        _measure(found.paper, settings, Path(found.out), console)
+        with use_usable_gpus("auto"):
+            _measure(found.paper, settings, Path(found.out), console)
 
 
 def published_table(name: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -27,6 +26,7 @@ from ..results import RunFolder
 from ..strategy import build_strategy
 from .cluster import check_cluster
 from .gpus import Placement, place_clients
+from .local import count_cores
 
 _DEFAULT_EXPERIMENT = "digits"
 _ENGINES = ("flower", "loopback")
@@ -183,7 +183,7 @@ def _parser() -> argparse.ArgumentParser:
         help="one of the experiments that are listed below (default: %(default)s)",
     )
     jobs = "most parallel runs with --engine loopback; on GPUs, only as many as fit"
-    add_folder_flags(parser, os.cpu_count() or 1, jobs)
+    add_folder_flags(parser, count_cores(), jobs)
     parser.add_argument(
         "--num-clients",
         type=command.parse_int,

@@ -21,6 +21,7 @@ from .failures import (
     raise_recorded_error,
 )
 from .gpus import Placement, gpu_share
+from .local import count_cores
 from .processes import has_process
 from .progress import OnRound, RunMonitor
 from .superlink import CONNECTION, LocalSuperLink
@@ -73,7 +74,8 @@ def _run_once(
         "client-resources-num-cpus": 1,
         "client-resources-num-gpus": gpu_share(placement.gpus_per_process),
     }
-    if not link.ray_address:  # Ray would count the GPUs in its own way
+    if not link.ray_address:  # Ray would count all cores and GPUs of the machine
+        federation["init-args-num-cpus"] = count_cores()
         federation["init-args-num-gpus"] = placement.num_gpus
     process = link.start_flwr(
         "run",
@@ -88,8 +90,9 @@ def _run_once(
     )
     _watch(link, process, RunMonitor(folder, on_round))
     check_ray(log_path, begin)
-    share = min(2 * placement.gpus_per_process, 1.0)
-    raise_recorded_error(folder, f"--num-gpus-per-client {share:.2g}")
+    share = placement.gpus_per_process
+    larger = f"--num-gpus-per-client {min(2 * share, 1.0):.2g}" if share < 1 else ""
+    raise_recorded_error(folder, larger)
     if process.returncode != 0:
         raise SimulationError(
             f"flwr run failed: {last_line(log_path)} (see {log_path})."

@@ -1,4 +1,4 @@
-"""Decide before a run how many clients share each GPU.
+"""Decide before a run which GPUs it uses, and how many clients share each.
 
 The GPUs are surveyed in a process of its own, which gives their memory back when it
 ends: ``python -m simulations.runner.gpus [ADDRESS]`` prints the result.
@@ -9,19 +9,22 @@ from __future__ import annotations
 import functools
 import json
 import logging
+import math
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import torch
 
 from ..config import PROJECT_FOLDER
-from ..devices import NO_GPU, VISIBLE_GPUS, find_cuda_problem
+from ..devices import NO_GPU, VISIBLE_GPUS, find_cuda_problem, list_visible_gpus
 from ..errors import SimulationError
 from .cluster import cluster_environment
+from .local import count_cores
 from .local_ray import NO_REPORTS
 
 #: The GPU memory that is counted for each process: its CUDA context, and a ResNet-18
@@ -44,14 +47,17 @@ class Machine:
     num_cores : int
         The cores that clients may use.
     free_bytes : Sequence of int
-        The free memory of each GPU; empty if there is a problem.
+        The free memory of each GPU; 0 if the GPU is full or unusable.
     problem : str, optional
-        Why the GPUs cannot be used.
+        Why the machine has no GPU that works.
+    gpu_problems : Sequence of str or None
+        For each GPU, why it cannot run a kernel, unless the reason is its memory.
     """
 
     num_cores: int
     free_bytes: Sequence[int] = field(default_factory=list)
     problem: str | None = None
+    gpu_problems: Sequence[str | None] = field(default_factory=list)
 
     def count_processes_per_gpu(self) -> int:
         """Return how many clients or loopback runs each GPU takes.
@@ -62,6 +68,13 @@ class Machine:
         by_cores = self.num_cores // len(self.free_bytes)
         by_memory = min(self.free_bytes) // PROCESS_BYTES - 1
         return max(min(by_cores, by_memory), 1)
+
+    def explain_gpu(self, index: int) -> str:
+        """Return why a GPU that is left out cannot be used."""
+        if self.gpu_problems and (problem := self.gpu_problems[index]):
+            return problem
+        free = self.free_bytes[index]
+        return f"only {free / 1024**3:.1f} GB are free" if free else "no memory is free"
 
 
 @dataclass(frozen=True)
@@ -75,16 +88,60 @@ class Placement:
     gpus_per_process : float
         The share of a GPU for each client, or for each loopback run.
     note : str
-        What to tell the user before the run.
+        Which GPUs are left out, and why; empty if none is.
+    names : tuple of str, optional
+        The GPUs that child processes may see, as `VISIBLE_GPUS` names them, with the
+        emptiest first. None leaves that variable as it is.
     """
 
     num_gpus: int = 0
     gpus_per_process: float = 0.0
     note: str = ""
+    names: tuple[str, ...] | None = None
+
+    def limit_to(self, num_processes: int) -> Placement:
+        """Return a placement for no more than this many processes at a time.
+
+        Flower starts as many actors as fit, and takes idle ones regardless of their
+        GPU. With spare actors, clients would crowd one GPU while another is idle.
+        """
+        if not self.num_gpus:
+            return self
+        count = min(self.num_gpus, num_processes * math.ceil(self.gpus_per_process))
+        share = max(self.gpus_per_process, 1 / math.ceil(num_processes / count))
+        names = self.names and self.names[:count]
+        return replace(self, num_gpus=count, gpus_per_process=share, names=names)
+
+    def describe(self) -> str:
+        """Name the GPUs that are used; return an empty string for the CPU."""
+        if not self.num_gpus:
+            return ""
+        where = f"{self.num_gpus} of the cluster's GPUs"
+        if self.names:
+            where = f"GPU{'s' if self.num_gpus > 1 else ''} {', '.join(self.names)}"
+        share = f"{self.gpus_per_process:.2g}"
+        return f"Training on {where}; share of a GPU for each process: {share}."
+
+    @contextmanager
+    def hide_other_gpus(self) -> Iterator[None]:
+        """Hide the GPUs that are left out from all processes that the block starts.
+
+        This also holds for the calling process, unless it has used CUDA before.
+        """
+        before = os.environ.get(VISIBLE_GPUS)
+        if self.names is not None:
+            os.environ[VISIBLE_GPUS] = ",".join(self.names)
+        try:
+            yield
+        finally:
+            if before is None:
+                os.environ.pop(VISIBLE_GPUS, None)
+            else:
+                os.environ[VISIBLE_GPUS] = before
 
 
 def place_clients(device: str, asked: float = 0.0, ray_address: str = "") -> Placement:
-    """Choose the clients' share of a GPU, unless the user has ``asked`` for one.
+    """Choose the GPUs, and the clients' share of one unless the user has ``asked``.
 
     Raises
     ------
@@ -97,20 +154,75 @@ def place_clients(device: str, asked: float = 0.0, ray_address: str = "") -> Pla
         if asked:
             raise SimulationError(f"{flag} contradicts --device cpu; omit one of them.")
         return Placement()
+    needs_gpu = bool(asked) or device == "cuda"
     machines = [m for m in survey_machines(ray_address) if m.problem != NO_GPU]
     problem = next((m.problem for m in machines if m.problem), None)
+    names, hidden = None, ""
+    if ray_address:
+        problem = problem or _find_cluster_problem(machines)
+    elif machines and not problem:
+        machine, names, hidden = _select_gpus(machines[0], needs_gpu=needs_gpu)
+        machines, problem = [machine], None if names else hidden
     if problem or not machines:
         where = "on the cluster" if ray_address else "on this machine"
         why = f"{where}, {problem or NO_GPU}"
-        if asked or device == "cuda":
+        if needs_gpu:
             raise SimulationError(f"{flag}: {why}. Omit the flag to use the CPU.")
-        return Placement(note=f"Training on the CPU: {why}." if problem else "")
+        if problem:
+            return Placement(note=f"Training on the CPU: {why}.", names=())
+        return Placement()
     most = max(len(machine.free_bytes) for machine in machines)
     if asked > most:
         raise SimulationError(f"{flag}: expected at most the {most} of one machine.")
     share = asked or 1 / min(m.count_processes_per_gpu() for m in machines)
     count = sum(len(machine.free_bytes) for machine in machines)
-    return Placement(count, share, f"GPUs: {count}, with {share:.2g} for each process.")
+    return Placement(count, share, hidden and f"{hidden}.", names)
+
+
+def _select_gpus(
+    machine: Machine, *, needs_gpu: bool
+) -> tuple[Machine, tuple[str, ...], str]:
+    """Return the machine with only its usable GPUs, their names, and a note on others.
+
+    Nearly full GPUs are usable only if the user insists on a GPU, and there is no
+    other: a small model may still fit.
+    """
+    free = machine.free_bytes
+    names = list_visible_gpus(len(free))
+    least = 1 if needs_gpu and max(free) < PROCESS_BYTES else PROCESS_BYTES
+    usable = [i for i, size in enumerate(free) if size >= least]
+    usable.sort(key=lambda i: free[i] // PROCESS_BYTES, reverse=True)
+    hidden: dict[str, list[str]] = {}
+    for i, name in enumerate(names):
+        if i not in usable:
+            hidden.setdefault(machine.explain_gpu(i), []).append(f"GPU {name}")
+    note = ". ".join(
+        f"{' and '.join(gpus)} will not be used: {why}" for why, gpus in hidden.items()
+    )
+    selected = Machine(machine.num_cores, [free[i] for i in usable])
+    return selected, tuple(names[i] for i in usable), note
+
+
+def _find_cluster_problem(machines: Sequence[Machine]) -> str | None:
+    """Explain the first GPU that runs no kernel; only ``ray start`` can hide a GPU."""
+    for machine in machines:
+        if 0 in machine.free_bytes:
+            index = machine.free_bytes.index(0)
+            return (
+                f"a node must hide its GPU {index} by {VISIBLE_GPUS} before `ray "
+                f"start`: {machine.explain_gpu(index)}"
+            )
+    return None
+
+
+@contextmanager
+def use_usable_gpus(device: str) -> Iterator[None]:
+    """Hide full and unusable GPUs from a command that trains in its own process."""
+    placement = place_clients(device)
+    if placement.note:
+        print(placement.note, flush=True)
+    with placement.hide_other_gpus():
+        yield
 
 
 def check_gpus(asked: float) -> None:
@@ -168,16 +280,16 @@ def survey_machines(ray_address: str = "") -> Sequence[Machine]:
 
 def survey_this_machine(num_cores: int, num_gpus: int) -> Machine:
     """Run a kernel on each of the first GPUs, and measure their free memory."""
-    free_bytes = []
+    free_bytes, problems = [], []
     for index in range(num_gpus):
-        try:
+        size, problem = 0, None
+        with suppress(torch.OutOfMemoryError):
             problem = find_cuda_problem(index)
-        except torch.OutOfMemoryError:
-            problem = f"GPU {index} is full; free it, or hide it by {VISIBLE_GPUS}"
-        if problem is not None:
-            return Machine(num_cores, problem=problem)
-        free_bytes.append(torch.cuda.mem_get_info(index)[0])
-    return Machine(num_cores, free_bytes, None if free_bytes else NO_GPU)
+            if problem is None:
+                size = torch.cuda.mem_get_info(index)[0]
+        free_bytes.append(size)
+        problems.append(problem)
+    return Machine(num_cores, free_bytes, None if num_gpus else NO_GPU, problems)
 
 
 def _survey_cluster(address: str) -> list[Machine]:
@@ -206,9 +318,7 @@ def _print_survey(ray_address: str = "") -> None:
     if ray_address:
         machines = _survey_cluster(ray_address)
     else:
-        import joblib  # unlike os.cpu_count, it knows the limits of a container
-
-        machines = [survey_this_machine(joblib.cpu_count(), torch.cuda.device_count())]
+        machines = [survey_this_machine(count_cores(), torch.cuda.device_count())]
     print(_RESULT + json.dumps([asdict(machine) for machine in machines]))
 
 

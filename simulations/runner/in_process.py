@@ -12,7 +12,7 @@ from typing import NamedTuple
 from fl_lowrank.runtime.system import redirect_output
 
 from ..config import Settings
-from ..devices import VISIBLE_GPUS, list_visible_gpus
+from ..devices import VISIBLE_GPUS
 from ..errors import SimulationError
 from ..experiments import Run
 from ..results import RunFolder
@@ -35,9 +35,9 @@ class _Job(NamedTuple):
 
 def list_slots(num_jobs: int, placement: Placement) -> list[str | None]:
     """Return the GPU of each run that may execute at the same time; None for no GPU."""
-    if not placement.num_gpus:
+    if not placement.names:
         return [None] * num_jobs
-    gpus: list[str | None] = [*list_visible_gpus(placement.num_gpus)]
+    gpus: list[str | None] = [*placement.names]
     return (gpus * round(1 / placement.gpus_per_process))[:num_jobs]
 
 
@@ -68,7 +68,7 @@ def run_in_parallel(
                 job.monitor.report()
                 if ended:
                     folder = job.monitor.folder
-                    _check_exit(folder, job.process.exitcode, len(slots))
+                    _check_exit(folder, job.process.exitcode, slots)
                     RunFolder(folder).add_wall_seconds(time.monotonic() - job.begin)
                     working.remove(job)
                     free.append(job.gpu)
@@ -112,9 +112,12 @@ def train_over_loopback(num_clients: int, settings: Settings) -> None:
     server_app.run_federated(grid, settings)
 
 
-def _check_exit(folder: Path, exit_code: int | None, num_jobs: int) -> None:
+def _check_exit(
+    folder: Path, exit_code: int | None, slots: Sequence[str | None]
+) -> None:
     """Raise if the run in a folder failed."""
-    raise_recorded_error(folder, f"--num-jobs {max(num_jobs // 2, 1)}")
+    shares_gpu = len(slots) > len(set(slots))
+    raise_recorded_error(folder, f"--num-jobs {len(slots) // 2}" if shares_gpu else "")
     if exit_code != 0:
         raise SimulationError(
             f"a run's process ended with code {exit_code} without giving a reason; "

@@ -22,7 +22,9 @@ from ..report.main import write_report
 from ..results import RunFolder, write_names
 from .arguments import Arguments, read_arguments
 from .flower import run_with_flower
+from .gpus import Placement
 from .in_process import list_slots, run_in_parallel
+from .local import count_cores
 from .progress import Display
 from .resuming import NUM_CLIENTS, RequestedRun, runs_to_do
 from .superlink import LocalSuperLink
@@ -62,14 +64,50 @@ def _run(arguments: Arguments, console: Console) -> None:
             num_settings = len({run.setting for run in left})
             console.print(f"Runs to execute: {len(left)} (settings: {num_settings}).")
         for note in dict.fromkeys(x.note for x in arguments.placements.values()):
-            if note:
-                console.print(note, markup=False, highlight=False, soft_wrap=True)
+            _announce(note, console)
+        left = [_with_device(run, arguments) for run in left]
         federated = [run for run in left if not run.settings.decentralised]
         wanted = [(run.settings.partitioning, run.num_clients) for run in federated]
-        with share_partitions(wanted):
+        with share_partitions(wanted), _widest_placement(arguments).hide_other_gpus():
             ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
     console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
+
+
+def _announce(text: str, console: Console) -> None:
+    if text:
+        console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+
+def _widest_placement(arguments: Arguments) -> Placement:
+    """Return the placement that covers the GPUs of all runs."""
+    placements = arguments.placements.values()
+    return max(placements, key=lambda x: (x.num_gpus, x.names is not None))
+
+
+def _with_device(run: Run, arguments: Arguments) -> Run:
+    """Keep a run on the CPU if that was announced, even if its clients see a GPU."""
+    placement = arguments.placements[run.settings.device]
+    if placement.num_gpus or not placement.note:
+        return run
+    settings = dataclasses.replace(run.settings, device="cpu")
+    return dataclasses.replace(run, settings=settings)
+
+
+def _place_run(run: Run, arguments: Arguments) -> Placement:
+    """Return the placement for as many clients as train at the same time on Ray."""
+    settings = run.settings
+    if settings.device == "cpu":
+        return Placement()
+    if settings.decentralised:
+        count = run.num_clients
+    elif settings.strategy == "fedbuff":
+        count = min(settings.concurrency, run.num_clients)
+    else:
+        count = max(int(run.num_clients * settings.fraction_train), 1)
+    if not arguments.ray_address:
+        count = min(count, count_cores())
+    return arguments.placements[settings.device].limit_to(count)
 
 
 def _with_folder(run: Run, folder: Path, *, alone: bool) -> Run:
@@ -103,11 +141,15 @@ def _with_flower(
 ) -> None:
     console.print("Starting Flower's SuperLink and Ray; this takes a few seconds.")
     link = LocalSuperLink(root / "superlink.log", ray_address=arguments.ray_address)
+    announced = Placement()
     with link, Display(console) as display:
         for run in runs:
             begin, folder = time.monotonic(), Path(run.settings.out)
             on_round = display.track(_title(run, root), run.settings.num_rounds)
-            placement = arguments.placements[run.settings.device]
+            placement = _place_run(run, arguments)
+            if placement != announced:
+                _announce(placement.describe(), console)
+                announced = placement
             run_with_flower(link, run, folder, on_round, placement)
             RunFolder(folder).add_wall_seconds(time.monotonic() - begin)
         console.print("Stopping Flower and plotting the results.")
@@ -116,7 +158,9 @@ def _with_flower(
 def _with_loopback(
     runs: Sequence[Run], root: Path, arguments: Arguments, console: Console
 ) -> None:
-    placement = max(arguments.placements.values(), key=lambda x: x.num_gpus)
+    num_jobs = min(arguments.num_jobs, len(runs))
+    placement = _widest_placement(arguments).limit_to(num_jobs)
+    _announce(placement.describe(), console)
     with Display(console) as display:
         run_in_parallel(
             [
@@ -127,7 +171,7 @@ def _with_loopback(
                 )
                 for run in runs
             ],
-            list_slots(min(arguments.num_jobs, len(runs)), placement),
+            list_slots(num_jobs, placement),
         )
 
 

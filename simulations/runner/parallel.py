@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
+import tempfile
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # not on every platform
     from multiprocessing.context import ForkServerContext, SpawnContext
 
+#: A Unix socket's path may have 103 bytes, of which the fork server needs 32.
+_LONGEST_TEMPORARY_FOLDER = 71
+
 
 def process_context(*modules: str) -> ForkServerContext | SpawnContext:
     """Return a multiprocessing context that preloads modules once for all workers.
 
-    On platforms without ``forkserver``, each worker imports them itself. The calling
+    Where ``forkserver`` cannot run, each worker imports them itself. The calling
     process is never forked, because PyTorch's threads do not survive a fork.
     """
-    if "forkserver" not in multiprocessing.get_all_start_methods():
+    is_too_long = len(os.fsencode(tempfile.gettempdir())) > _LONGEST_TEMPORARY_FOLDER
+    if is_too_long or "forkserver" not in multiprocessing.get_all_start_methods():
         return multiprocessing.get_context("spawn")
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(modules))

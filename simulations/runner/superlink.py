@@ -24,7 +24,7 @@ from typing import Any
 
 from ..errors import SimulationError
 from .cluster import SHOW_GPUS, cluster_environment
-from .local import answers, command, free_port
+from .local import answers, command, free_port, make_socket_folder
 from .local_ray import NO_REPORTS, local_environment, make_home
 from .processes import MARK, stop_marked_processes
 
@@ -32,8 +32,6 @@ CONNECTION = "fl-lowrank-local"
 SIMULATION = ("--insecure", "--simulation")
 _START_SECONDS = 600.0  # a crashed SuperLink is detected immediately
 _POLL_SECONDS = 0.1
-# A Unix socket's path is limited to about 100 characters, of which Ray uses most.
-_LONGEST_RAY_FOLDER = 40
 
 
 class LocalSuperLink:
@@ -59,6 +57,7 @@ class LocalSuperLink:
         self._trust = trust
         self.ray_address = ray_address
         self._home = Path(tempfile.mkdtemp(prefix="flr-"))
+        self._ray_folder = make_socket_folder()
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> LocalSuperLink:
@@ -139,14 +138,11 @@ class LocalSuperLink:
         }
         if self.ray_address:
             return environment | cluster_environment(self.ray_address)
-        ray_folder = str(self._home / "ray")
-        if len(ray_folder) <= _LONGEST_RAY_FOLDER:
-            environment["RAY_TMPDIR"] = ray_folder
+        environment["RAY_TMPDIR"] = str(self._ray_folder)
         return local_environment(environment, self._home / "home")
 
     def _start(self) -> None:
         self.neutral_folder.mkdir()
-        (self._home / "ray").mkdir()
         make_home(self._home / "home")
         self.port = free_port()
         (self._home / "config.toml").write_text(
@@ -182,4 +178,5 @@ class LocalSuperLink:
         stop_marked_processes(self.mark)
         if self._process is not None:
             self._process.wait()
-        shutil.rmtree(self._home, ignore_errors=True)
+        for folder in (self._home, self._ray_folder):
+            shutil.rmtree(folder, ignore_errors=True)

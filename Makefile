@@ -16,8 +16,11 @@ export FLWR_DISABLE_UPDATE_CHECK := 1
 # Cache bytecode: a run starts many processes, and recompiling PyTorch and Flower in each
 # of them takes minutes.
 export PYTHONDONTWRITEBYTECODE :=
-# A notebook's plotting backend is not installed in .venv.
+# A notebook's plotting backend is not in .venv, and its cells cannot redraw progress bars.
 unexport MPLBACKEND
+ifdef JPY_PARENT_PID
+export UV_NO_PROGRESS := 1
+endif
 # The workers already use all cores.
 test slow: export OMP_NUM_THREADS := 1
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,6 +14,12 @@ from ..results import Round, RunFolder
 OnRound = Callable[[Round], None]
 
 _LINES_WITHOUT_TERMINAL = 10
+#: Set by Jupyter, whose cells pose as terminals, but cannot move the cursor up.
+_NOTEBOOK_VARIABLE = "JPY_PARENT_PID"
+
+
+def _can_redraw(console: Console) -> bool:
+    return console.is_terminal and _NOTEBOOK_VARIABLE not in os.environ
 
 
 class RunMonitor:
@@ -43,7 +50,7 @@ class Display:
             TextColumn("{task.fields[numbers]}"),
             TimeElapsedColumn(),
             console=console,
-            disable=not console.is_terminal,
+            disable=not _can_redraw(console),
         )
 
     def __enter__(self) -> Display:
@@ -85,7 +92,7 @@ class RunDisplay:
         )
         self._progress.update(self._task, completed=number, numbers=numbers)
         every = max(1, self._num_rounds // _LINES_WITHOUT_TERMINAL)
-        if not self._console.is_terminal and number % every == 0:
+        if not _can_redraw(self._console) and number % every == 0:
             self._console.print(
                 f"{self._name}: round {number}/{self._num_rounds}  {numbers}",
                 soft_wrap=True,

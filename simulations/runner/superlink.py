@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from ..errors import SimulationError
+from ..errors import SimulationError, strip_colours
 from .cluster import SHOW_GPUS, cluster_environment
 from .local import answers, command, free_port, make_socket_folder
 from .local_ray import NO_REPORTS, local_environment, make_home
@@ -100,8 +100,8 @@ class LocalSuperLink:
             start_new_session=True,
             check=False,
         )
-        try:
-            runs = json.loads(answer.stdout).get("runs") or [{}]
+        try:  # in a notebook, FORCE_COLOR makes flwr colour even its JSON
+            runs = json.loads(strip_colours(answer.stdout)).get("runs") or [{}]
         except ValueError:
             runs = [{}]
         latest: dict[str, Any] = runs[0]

@@ -262,10 +262,10 @@ def test_run_fails_if_every_client_fails_without_compression(tmp_path: Path) -> 
     settings = _settings(out=str(tmp_path), uplink="none", fraction_evaluate=0.0)
     grid = _grid(settings)
     grid.client_app = lambda message, context: 1 / 0
-    with pytest.raises(SimulationError, match="no client returned a usable update"):
+    with pytest.raises(SimulationError, match="a client raised ZeroDivisionError"):
         run_federated(grid, settings)
     error = json.loads((tmp_path / "error.json").read_text())
-    assert error["type"] == "SimulationError"
+    assert error["type"] == "ClientError"
 
 
 @pytest.mark.slow

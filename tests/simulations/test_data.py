@@ -2,6 +2,9 @@ from __future__ import annotations
 
 import gzip
 import os
+import pickle
+import sys
+import types
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -309,7 +312,7 @@ def test_failed_download_names_the_variable(
         raise ConnectionError("no route")
 
     monkeypatch.setattr("torchvision.datasets.FashionMNIST", refuse)
-    with pytest.raises(SimulationError, match=f"ConnectionError.*{DATA_VARIABLE}"):
+    with pytest.raises(SimulationError, match=f"Error: no route.*{DATA_VARIABLE}"):
         load_dataset("fashion-mnist")
 
 
@@ -384,6 +387,56 @@ def test_corrupted_cifar_files_are_rejected(
     (folder / "train_2.webp").write_bytes(b"RIFF")
     with pytest.raises(SimulationError, match=r"train_2.webp cannot be read"):
         load_dataset("cifar100")
+
+
+@pytest.fixture
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return an empty download folder; each download fails, and names its reason."""
+
+    def refuse(*args: object, **options: object) -> None:
+        raise RuntimeError("Tried a mirror, got:\nno route")
+
+    names = dict.fromkeys(["FashionMNIST", "CIFAR10", "CIFAR100"], refuse)
+    offline = types.SimpleNamespace(datasets=types.SimpleNamespace(**names))
+    monkeypatch.setitem(sys.modules, "torchvision", offline)
+    monkeypatch.delenv(DATA_VARIABLE, raising=False)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (tmp_path / "fl-lowrank").mkdir()
+    return tmp_path / "fl-lowrank"
+
+
+def test_cached_fashion_mnist_is_downloaded_again_only_if_cut_short(
+    cache: Path,
+) -> None:
+    folder = cache / "FashionMNIST" / "raw"
+    folder.parent.mkdir()
+    _write_fashion(folder)
+    assert len(DATASETS["fashion-mnist"]().train_y) == 12
+    path = folder / "t10k-images-idx3-ubyte.gz"
+    path.write_bytes(path.read_bytes()[:-30])
+    with pytest.raises(SimulationError, match="Tried a mirror, got: no route"):
+        DATASETS["fashion-mnist"]()
+
+
+@pytest.mark.parametrize("name", ["cifar10", "cifar100"])
+def test_cached_cifar_is_read_as_torchvision_reads_it(name: str, cache: Path) -> None:
+    files, key = ["cifar-100-python/train", "cifar-100-python/test"], "fine_labels"
+    if name == "cifar10":
+        batches = [*(f"data_batch_{i}" for i in range(1, 6)), "test_batch"]
+        files, key = [f"cifar-10-batches-py/{batch}" for batch in batches], "labels"
+    images = np.zeros((2, 3, 32, 32), dtype=np.uint8)
+    images[1, 2, 5, 7] = 255
+    for i, file in enumerate(files):
+        content = pickle.dumps({"data": images.reshape(2, -1), key: [i, 9]}, 4)
+        (cache / file).parent.mkdir(exist_ok=True)
+        (cache / file).write_bytes(content)
+    data = DATASETS[name]()
+    assert data.train_y[::2].tolist() == list(range(len(files) - 1))
+    assert (data.test_x > 0).nonzero().tolist() == [[1, 2, 5, 7]]
+    for damaged in content[:-30], b"", pickle.dumps(Path("not an array")):
+        (cache / files[-1]).write_bytes(damaged)
+        with pytest.raises(SimulationError, match="could not be downloaded"):
+            DATASETS[name]()
 
 
 def test_cifar_is_downloaded_without_the_variable(

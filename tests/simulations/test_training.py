@@ -71,6 +71,27 @@ def test_gradients_equal_those_of_torch() -> None:
         torch.testing.assert_close(gradient, expected[name], rtol=1e-4, atol=1e-6)
 
 
+@pytest.mark.parametrize("batch_size", [2, 16, 100])
+def test_the_gradient_is_accumulated_in_batches(batch_size: int) -> None:
+    data = load_dataset("digits", 50)
+    model = build_model("mlp", data.sample_shape, 10, seed=0)
+    expected, sizes = loss_gradient(model, data.train_x, data.train_y), []
+    model.register_forward_pre_hook(lambda _, inputs: sizes.append(len(inputs[0])))
+    found = loss_gradient(model, data.train_x, data.train_y, batch_size)
+    torch.testing.assert_close(found, expected)
+    assert max(sizes) <= batch_size
+
+
+def test_a_leftover_sample_does_not_fail_in_batchnorm() -> None:
+    data = load_dataset("digits", 17)
+    model = build_model("resnet18-narrow", data.sample_shape, 10, seed=0)
+    x, y, optimizer = data.train_x, data.train_y, SGD(model, lr=0.01)
+    assert train_locally(model, optimizer, x, y, batch_size=16, seed=0) > 0
+    assert all(g.isfinite().all() for g in loss_gradient(model, x, y, 16).values())
+    with pytest.raises(ValueError, match="more than 1 value"):
+        train_locally(model, optimizer, x, y, batch_size=1, seed=0)
+
+
 @pytest.mark.slow
 def test_training_learns_and_is_reproducible() -> None:
     data = load_dataset("digits")

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import json
+import os
+import re
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
+from rich.console import Console
 
 from simulations import client_app, devices, training
 from simulations.errors import SimulationError
 from simulations.main import main
 from simulations.results import RunFolder
 from simulations.runner import gpus
+from simulations.runner import main as runner
 from simulations.runner.arguments import read_arguments
 from simulations.runner.failures import raise_recorded_error
 from simulations.runner.gpus import Machine, place_clients
@@ -88,7 +93,7 @@ def test_a_machine_without_a_gpu_needs_no_note():
         (8, [24, 24], 4),  # by cores
         (5, [24] * 4, 1),  # two on each would leave a GPU idle
         (2, [24] * 4, 1),
-        (8, [1], 1),
+        (8, [2], 1),
     ],
 )
 def test_each_gpu_takes_its_share_of_the_cores_if_they_fit(
@@ -101,6 +106,95 @@ def test_each_gpu_takes_its_share_of_the_cores_if_they_fit(
     assert slots == [str(i) for i in range(len(free))] * per_gpu
     assert list_slots(2, placement) == slots[:2]
     assert place_clients("auto", 0.5).gpus_per_process == 0.5
+
+
+def test_full_and_unusable_gpus_are_hidden(have, monkeypatch):
+    free = {"cuda:1": 9 * GB, "cuda:2": GB // 2, "cuda:4": 40 * GB}
+    errors = {"cuda:0": "CUDA error: out of memory", "cuda:3": NO_KERNEL}
+
+    def create_ones(*shape, device):
+        if device in errors:
+            raise RuntimeError(errors[device])
+        return torch.eye(2)
+
+    monkeypatch.setenv(devices.VISIBLE_GPUS, "7,6,5,4,3")
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 5)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda i: (free[f"cuda:{i}"], 0))
+    monkeypatch.setattr(torch, "ones", create_ones)
+    have(gpus.survey_this_machine(64, 5))
+    placement = place_clients("auto")
+    assert placement == place_clients("cuda")
+    assert list_slots(1000, placement) == ["3", "6"] * 3
+    assert "GPUs 3, 6;" in placement.describe()
+    for text in "7 .*no memory", "5 .*only 0.5 GB", "4 .*no kernel image":
+        assert re.search(f"GPU {text}", placement.note)
+    with placement.hide_other_gpus():
+        assert os.environ[devices.VISIBLE_GPUS] == "3,6"
+    assert os.environ[devices.VISIBLE_GPUS] == "7,6,5,4,3"
+
+
+def test_a_nearly_full_gpu_is_used_only_on_request(have):
+    have(Machine(8, [GB, 0]))
+    placement = place_clients("auto")
+    assert (placement.num_gpus, placement.names) == (0, ())
+    assert placement.note.startswith("Training on the CPU")
+    placement = place_clients("cuda")
+    assert (placement.names, placement.gpus_per_process) == (("0",), 1.0)
+    have(Machine(8, [0, 0]))
+    with pytest.raises(SimulationError, match="GPU 0 and GPU 1 will not be used"):
+        place_clients("cuda")
+
+
+@pytest.fixture
+def plan(monkeypatch, tmp_path):
+    """Return a function that runs the command up to the start of Flower."""
+
+    def stop(link, run, folder, on_round, placement):
+        raise SystemExit(run, placement, os.environ[devices.VISIBLE_GPUS])
+
+    def plan_run(*flags):
+        with pytest.raises(SystemExit) as stopped:
+            runner._run(read_arguments([*flags, "--out", str(tmp_path)]), Console())
+        return stopped.value.args
+
+    monkeypatch.setattr(runner, "run_with_flower", stop)
+    monkeypatch.setattr(runner, "LocalSuperLink", lambda *_, **__: nullcontext())
+    monkeypatch.setattr(runner, "share_partitions", lambda _: nullcontext())
+    monkeypatch.setattr(runner, "count_cores", lambda: 12)
+    return plan_run
+
+
+@pytest.mark.parametrize(
+    ("flags", "num_gpus", "per_gpu"),
+    [
+        ("--num-clients 4", 4, 1),
+        ("--num-clients 2", 2, 1),
+        ("--num-clients 5", 4, 2),
+        ("--num-clients 100", 4, 3),
+        ("--num-clients 100 --fraction-train 0.04", 4, 1),
+        ("--num-clients 100 --strategy fedbuff --concurrency 8", 4, 2),
+        ("--num-clients 4 --num-gpus-per-client 0.2", 4, 1),
+        ("--num-clients 1 --num-gpus-per-client 2", 2, 0.5),
+    ],
+)
+def test_ray_gets_no_spare_actors(flags, num_gpus, per_gpu, have, plan, capsys):
+    have(Machine(12, [40 * GB] * 4 + [0]))
+    _, placement, visible = plan(*flags.split())
+    assert (placement.num_gpus, placement.gpus_per_process) == (num_gpus, 1 / per_gpu)
+    assert visible == "0,1,2,3"
+    printed = capsys.readouterr().out
+    assert "GPU 4 will not be used" in printed
+    assert f"Training on GPUs {', '.join('0123'[:num_gpus])};" in printed
+
+
+def test_a_cluster_with_a_full_gpu_trains_on_the_cpu_as_announced(
+    have, plan, monkeypatch, capsys
+):
+    monkeypatch.setattr("simulations.runner.arguments.check_cluster", lambda _: None)
+    have(Machine(8, [24 * GB]), Machine(8, [24 * GB, 0]))
+    run, placement, _ = plan("--ray-address", "head:6379")
+    assert (run.settings.device, placement.num_gpus) == ("cpu", 0)
+    assert "CPU: on the cluster, a node must hide its GPU 1" in capsys.readouterr().out
 
 
 def test_on_a_cluster_the_machines_with_gpus_count(have):

@@ -85,7 +85,9 @@ def test_ray_joins_only_the_cluster_that_is_named(
     folder.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
     monkeypatch.setenv("RAY_ADDRESS", "127.0.0.3:6379")
-    found = LocalSuperLink(tmp_path / "log", ray_address=address).environment()
+    link = LocalSuperLink(tmp_path / "log", ray_address=address)
+    found = link.environment()
+    link.__exit__()
     assert found["RAY_ADDRESS"] == (address or "local")
     assert found["RAY_USAGE_STATS_REPORT_URL"] == "off"
 

@@ -1,0 +1,107 @@
+"""The commands work in a notebook, in a SLURM job, and without ensurepip."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from simulations.runner.arguments import read_arguments
+from simulations.runner.local import count_cores, make_socket_folder
+from simulations.runner.parallel import process_context
+from tests.support.platforms import posix_only
+from tests.support.simulation_runs import REPOSITORY, run
+
+pytestmark = posix_only("Unix sockets and make")
+
+#: What a Jupyter kernel exports to its commands.
+NOTEBOOK = {
+    "MPLBACKEND": "module://matplotlib_inline.backend_inline",
+    "FORCE_COLOR": "1",
+    "CLICOLOR_FORCE": "1",
+    "JPY_PARENT_PID": "1",
+}
+
+
+@pytest.fixture
+def long_folder(tmp_path, monkeypatch):
+    folder = tmp_path / ("long" * 20)
+    folder.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    return folder
+
+
+@pytest.fixture
+def one_core():
+    if not hasattr(os, "sched_setaffinity"):
+        pytest.skip("needs CPU affinity")
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})
+    yield
+    os.sched_setaffinity(0, cores)
+
+
+@pytest.mark.usefixtures("one_core")
+def test_only_the_cores_of_the_job_count():
+    assert count_cores() == read_arguments([]).num_jobs == 1
+
+
+def test_sockets_fit_despite_a_long_temporary_folder(long_folder):
+    folder = make_socket_folder()
+    mode = folder.stat().st_mode
+    folder.rmdir()
+    assert mode & 0o077 == 0
+    session = "ray/session_2030-12-31_23-59-59_999999_4194304/sockets/plasma_store"
+    assert len(str(folder / session)) <= 103
+    assert not any(long_folder.iterdir())
+    assert process_context().get_start_method() == "spawn"
+
+
+def test_the_plotting_backend_of_a_notebook_is_ignored():
+    command = [sys.executable, "-c", "import simulations, matplotlib"]
+    subprocess.run(command, cwd=REPOSITORY, env=os.environ | NOTEBOOK, check=True)
+
+
+@pytest.mark.slow(minutes=1)
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("one_core")
+def test_ray_runs_in_a_notebook_on_a_cluster(tmp_path, long_folder):
+    flags = [
+        "--num-clients",
+        "2",
+        "--num-rounds",
+        "1",
+        "--train-samples",
+        "60",
+        "--name",
+        "a",
+    ]
+    ended = run(tmp_path, *flags, environment=NOTEBOOK | {"TMPDIR": str(long_folder)})
+    assert ended.exit_code == 0, ended
+    assert "round 1/1" in ended.stdout
+    assert "\x1b[2K" not in ended.stdout  # a notebook cannot redraw lines
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_make_names_the_package_if_nothing_can_install(tmp_path: Path):
+    for name in "Makefile", "pyproject.toml", "constraints.txt":
+        shutil.copy(REPOSITORY / name, tmp_path)
+    for name in "ensurepip", "pip":
+        (tmp_path / f"{name}.py").write_text("raise ImportError")
+    tools = tmp_path / "tools"
+    tools.mkdir()
+    (tools / "python3").symlink_to(Path(sys.executable).resolve())
+    done = subprocess.run(
+        [shutil.which("make"), "run"],
+        cwd=tmp_path,
+        env={"PATH": str(tools), "PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode
+    assert f"apt install python3.{sys.version_info.minor}-venv" in done.stderr

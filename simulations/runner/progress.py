@@ -95,5 +95,6 @@ class RunDisplay:
         if not _can_redraw(self._console) and number % every == 0:
             self._console.print(
                 f"{self._name}: round {number}/{self._num_rounds}  {numbers}",
+                highlight=False,
                 soft_wrap=True,
             )

@@ -16,7 +16,7 @@ from flwr.app import Context, Message
 
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
-from fl_lowrank.strategies.messaging.matching import refusal_to_error
+from fl_lowrank.strategies.incoming.matching import refusal_to_error
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 
 from .devices import OUT_OF_MEMORY, is_out_of_memory
@@ -64,7 +64,7 @@ def label_exceptions_mod(
         return call_next(message, context)
 
 
-class FailFastGrid(ForwardingGrid):
+class FailFastGrid(ForwardingGrid):  # type: ignore[misc]  # the stubs omit it
     """Raises `ClientError` for a client's exception, before a strategy sees the reply.
 
     The round is not aggregated, so the checkpoint holds the last complete round.

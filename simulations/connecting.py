@@ -11,7 +11,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import log
-from fl_lowrank.strategies.messaging.matching import is_unanswered, match_by_request_id
+from fl_lowrank.strategies.incoming.matching import is_unanswered, match_by_request_id
 from fl_lowrank.strategies.nodes.simulated import (
     NUM_REPRESENTATIVES,
     nodes_by_partition,

@@ -38,15 +38,15 @@ class AnnealedBuffer(FedBuff):
     def __init__(self, settings: Settings, **options: Any) -> None:
         super().__init__(settings.concurrency, settings.buffer_size, **options)
         self._settings = settings
-        #: Receives the devices that replies name.
-        self.record_devices: Callable[[set[str]], None] = lambda _: None
+        #: Receives the replies, in which lost and rejected updates are errors.
+        self.record_replies: Callable[[list[Message]], None] = lambda _: None
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Record the clients' devices, then aggregate their replies."""
+        """Record the replies, then aggregate them."""
         replies = list(replies)
-        self.record_devices(read_devices(replies))
+        self.record_replies(replies)
         return super().aggregate_train(server_round, replies)
 
     def configure_train(
@@ -84,16 +84,23 @@ class Annealed(Compressed):
         Bytes of each array in the last round's replies, see `array_sizes`.
     devices : set of str
         The devices on which clients have trained; the reader may empty it.
+    num_lost : int
+        The requested updates that were missing or rejected; the reader may reset it.
     """
 
     def __init__(self, inner: FedAvg, settings: Settings, **options: Any) -> None:
         super().__init__(inner, **options)
         self.array_bytes: dict[str, int] = {}
         self.devices: set[str] = set()
+        self.num_lost = 0
         self._settings = settings
         self._model = ArrayRecord()
         if isinstance(inner, AnnealedBuffer):  # whose loop bypasses this wrapper
-            inner.record_devices = self.devices.update
+            inner.record_replies = self._record_buffered
+
+    def _record_buffered(self, replies: list[Message]) -> None:
+        self.devices.update(read_devices(replies))
+        self.num_lost += sum(reply.has_error() for reply in replies)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -101,7 +108,9 @@ class Annealed(Compressed):
         """Ask nodes to train with the round's learning rate."""
         config["lr"] = self._settings.lr_in(server_round)
         self._model = arrays
-        return super().configure_train(server_round, arrays, config, grid)
+        messages = list(super().configure_train(server_round, arrays, config, grid))
+        self.num_lost += len(messages)  # until usable updates arrive
+        return messages
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -111,7 +120,10 @@ class Annealed(Compressed):
         self.devices.update(read_devices(replies))
         exact = () if self.uplink is None else self.uplink.exact
         self.array_bytes = array_sizes(self._model, exact, replies)
-        return super().aggregate_train(server_round, replies)
+        aggregated = super().aggregate_train(server_round, replies)
+        counts = self.ledger.round(server_round)
+        self.num_lost -= int(counts["num_replies"] - counts["dropped"])
+        return aggregated
 
 
 def build_strategy(settings: Settings) -> Annealed:

@@ -145,6 +145,8 @@ def main(arguments: Sequence[str]) -> int:
     """Print the comparison, and return the exit code."""
     options = _parse_options(arguments)
     prints_json = options.pop("json")
+    # A notebook's plotting backend may be missing here, and the plots need none.
+    os.environ.pop("MPLBACKEND", None)
     # A canceled CI job must also end the running app, and remove its copy.
     handlers = {
         number: signal.signal(number, signal.default_int_handler)

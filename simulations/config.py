@@ -15,12 +15,13 @@ from typing import Any, ClassVar
 from fl_lowrank import feedback
 from fl_lowrank.defaults import (
     AUTO,
-    DEFAULT_UPLINK,
     PRESETS,
     is_auto,
     resolve_downlink_setting,
+    selects_default_downlink,
 )
 from fl_lowrank.parsing import names, values
+from fl_lowrank.parsing.rules import resolve_auto
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
 
@@ -41,17 +42,24 @@ option = functools.partial(options.option, most=1e9)
 def _uplink(text: str) -> str:
     if values.is_none(text, empty=False):
         return "none"
-    if is_auto(text):
-        return DEFAULT_UPLINK
-    return str(parse_scheduled(text))
+    return _spec_string(text)
 
 
 @functools.cache
 def _downlink(text: str) -> str:
+    if selects_default_downlink(text):
+        return "true"
+    found = resolve_downlink_setting(text)
+    return "identity()" if found is None else _spec_string(text)
+
+
+def _spec_string(text: str) -> str:
+    """Return a spec string in its canonical form; the strategy resolves ``auto``."""
     if is_auto(text):
         return AUTO
-    found = resolve_downlink_setting(text)
-    return "identity()" if found is None else str(parse_scheduled(found))
+    if resolve_auto(text, "identity()") is not None:
+        return text.strip()
+    return str(parse_scheduled(text))
 
 
 @functools.cache
@@ -138,9 +146,9 @@ class Settings(TaskSettings):
         choices=DEVICES,
     )
     uplink: str = option(
-        DEFAULT_UPLINK,
+        AUTO,
         "Spec string of the compressor for client updates; auto stands for the "
-        "default, and none disables compression and error feedback.",
+        "preset, and none disables compression and error feedback.",
         read=_uplink,
     )
     feedback: str = option(
@@ -164,7 +172,7 @@ class Settings(TaskSettings):
     preset: str = option(
         "default",
         "Compressors of both directions, unless uplink or downlink is set: compact "
-        "sends fewer bytes, and trains a little more slowly.",
+        "sends fewer bytes and trains a little more slowly, and precise sends more.",
         choices=tuple(PRESETS),
     )
     initial_model: str = option(

@@ -175,7 +175,7 @@ class RunFolder:
         if self.path is None or not (self.path / name).is_file():
             return None
         content: dict[str, Any] = json.loads((self.path / name).read_text("utf-8"))
-        return content
+        return _upgrade_config(content) if name == "config.json" else content
 
     def read_rounds(self) -> list[Round]:
         """Read the lines of rounds.jsonl that are complete."""
@@ -203,6 +203,25 @@ class RunFolder:
             retry_while_in_use(partial(new.replace, self.path / name))
 
 
+def predates_auto(config: Mapping[str, Any]) -> bool:
+    """Return whether a config.json is from before release 0.13.
+
+    Those releases stored ``auto`` as the default's spec string, which therefore
+    selected the preset.
+    """
+    version = config.get("versions", {}).get("fl-lowrank", "0.1")
+    return re.match(r"0\.(\d|1[0-2])\b", version) is not None
+
+
+def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
+    """Restore ``auto`` in a config.json of an earlier release, and in its history."""
+    for part in config, *config.get("earlier", ()):
+        run_config = part.get("run_config", {})
+        if predates_auto(part) and run_config.get("uplink") == DEFAULT_UPLINK:
+            run_config["uplink"] = AUTO
+    return config
+
+
 def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """List the settings in which two runs differ.
 
@@ -214,7 +233,7 @@ def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[
 
 def uplink_label(uplink: str, preset: str) -> str:
     """Return the label of an uplink in tables: the preset, or its spec string."""
-    return preset if uplink in (AUTO, DEFAULT_UPLINK) else uplink
+    return preset if uplink == AUTO else uplink
 
 
 def folder_name(setting: str) -> str:

@@ -10,7 +10,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.research.moments.settings import COMPACT
 from fl_lowrank.strategies import Compressed, DiLoCo, FedBuff, Moments
@@ -149,8 +148,7 @@ def build_strategy(settings: Settings) -> Annealed:
     return Annealed(
         known.make(**options),
         settings,
-        # The run config cannot tell its default from the same string, written out.
-        uplink=AUTO if settings.uplink == DEFAULT_UPLINK else settings.uplink,
+        uplink=settings.uplink,
         feedback=settings.feedback,
         memory=cast(MemoryMode, settings.memory),
         downlink=settings.downlink,

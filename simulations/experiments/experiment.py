@@ -118,7 +118,6 @@ class Experiment:
 def _label_option(key: str, value: object, preset: str) -> str:
     if key != "uplink":
         return f"{key}={value}"
-    # Unlike in `uplink_label`, the default's spec string stays, as it names a folder.
     return preset if value == AUTO else str(value)
 
 

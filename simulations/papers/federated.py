@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO
 
 from .measured import Measured, Sample
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
@@ -29,7 +29,7 @@ _BASELINE, _OURS = "FedAvg", "compressed"
 #: changed the accuracy by up to 1.4 percentage points.
 _METHODS: Mapping[str, Mapping[str, Any]] = {
     _BASELINE: {"uplink": "identity()"},
-    _OURS: {"uplink": DEFAULT_UPLINK, "downlink": AUTO},
+    _OURS: {"uplink": AUTO, "downlink": AUTO},
 }
 
 

@@ -11,7 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from fl_lowrank.compressors import plugins
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK, is_auto
+from fl_lowrank.defaults import (
+    AUTO,
+    DEFAULT_DOWNLINK,
+    DEFAULT_UPLINK,
+    is_auto,
+    selects_default_downlink,
+)
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find
@@ -22,7 +28,7 @@ from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
 from ..main import COMMANDS, PAPERS
 from ..options import add_flags, given_flags
-from ..results import RunFolder
+from ..results import RunFolder, predates_auto
 from ..strategy import build_strategy
 from .cluster import check_cluster
 from .gpus import Placement, place_clients
@@ -81,6 +87,10 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     if found.seeds is not None:
         first = overrides.pop("seed", 0)
         experiment = replace(experiment, seeds=_seeds(first, found.seeds))
+    if found.resume and any(map(predates_auto, _read_configs(root))):
+        settings = {k: _read_as_before_auto(x) for k, x in experiment.settings.items()}
+        experiment = replace(experiment, settings=settings)
+        overrides = _read_as_before_auto(overrides)
     runs = experiment.runs(overrides, found.num_clients)
     if len(runs) > 1 and any(run.settings.checkpoint for run in runs):
         raise SimulationError(
@@ -120,7 +130,7 @@ _DEFAULTS = {
         "waterfill(ratio=0.01)",
         "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14))",
         "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14), most=7000)",
-        DEFAULT_UPLINK,
+        AUTO,
     ),
     "downlink": ("identity()", AUTO),
 }
@@ -128,14 +138,30 @@ _DEFAULTS = {
 
 def _with_original_defaults(experiment: Experiment, root: Path) -> Experiment:
     """Apply the defaults of the release that started the run in a folder."""
-    configs = [RunFolder(p.parent).read(p.name) for p in root.rglob("config.json")]
+    configs = _read_configs(root)
     begun = dict[str, str]()
     for key, (*earlier, now) in _DEFAULTS.items():
-        found = {config["run_config"].get(key) for config in configs if config}
+        found = {config["run_config"].get(key) for config in configs}
         first = next((text for text in earlier if text in found), now)
         if now not in found and first != now:
             begun[key] = first
     return replace(experiment, common=begun | {**experiment.common})
+
+
+def _read_configs(root: Path) -> list[dict[str, Any]]:
+    """Return the config.json of each run in a folder."""
+    found = (RunFolder(p.parent).read(p.name) for p in root.rglob("config.json"))
+    return [config for config in found if config]
+
+
+def _read_as_before_auto(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Give two values the meaning that they had before release 0.13."""
+    changed = dict(settings)
+    if changed.get("uplink") == DEFAULT_UPLINK:
+        changed["uplink"] = AUTO
+    if selects_default_downlink(changed.get("downlink")):
+        changed["downlink"] = DEFAULT_DOWNLINK
+    return changed
 
 
 def check(runs: Sequence[Run]) -> None:

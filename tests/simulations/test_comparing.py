@@ -115,6 +115,25 @@ def test_the_spec_string_of_the_default_keeps_its_own_label() -> None:
     assert list(experiment.settings) == ["default", DEFAULT_UPLINK]
 
 
+@pytest.mark.parametrize(
+    ("version", "expected"), [("0.12.0", "auto"), ("0.13.0", DEFAULT_UPLINK)]
+)
+def test_the_spec_string_of_the_default_meant_auto_in_earlier_releases(
+    version, expected, tmp_path
+) -> None:
+    config = {
+        "run_config": {"uplink": DEFAULT_UPLINK},
+        "versions": {"fl-lowrank": version},
+    }
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old" / "config.json").write_text(json.dumps(config))
+    stored = RunFolder(tmp_path / "old").read("config.json")["run_config"]
+    assert stored["uplink"] == expected
+    place = ["--out", str(tmp_path), "--name", "old", "--resume"]
+    (run,) = read_arguments([*place, "--uplink", DEFAULT_UPLINK]).runs
+    assert run.settings.uplink == expected
+
+
 def write(folder: Path, num_rounds: int, accuracy: float = 0.5, **config: Any) -> None:
     found = RunFolder.named(str(folder))
     run_config = {"num-rounds": 4, "dataset": "digits", "uplink": "f16()", **config}

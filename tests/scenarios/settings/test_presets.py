@@ -51,9 +51,22 @@ def test_large_updates_do_not_make_the_compact_preset_costlier(size: float) -> N
     assert count_bytes("compact") <= 1.02 * count_bytes("default")
 
 
-def test_simulations_take_a_preset() -> None:
-    strategy = build_strategy(Settings(preset="compact"))
-    assert (str(strategy.uplink.codec), str(strategy.downlink)) == PRESETS["compact"]
+@pytest.mark.parametrize("preset", PRESETS)
+def test_simulations_take_a_preset(preset) -> None:
+    strategy = build_strategy(Settings(preset=preset))
+    assert (str(strategy.uplink.codec), str(strategy.downlink)) == PRESETS[preset]
+
+
+def test_simulations_leave_auto_and_written_spec_strings_to_the_strategy() -> None:
+    def build(**config):
+        return build_strategy(Settings(preset="precise", **config))
+
+    uplink, downlink = PRESETS["precise"]
+    strategy = build(uplink="*.bias: f16(); *: auto", downlink="true")
+    assert str(strategy.uplink.codec) == f"*.bias: f16(); *: {uplink}"
+    assert str(strategy.downlink) == downlink
+    written = PRESETS["default"].uplink
+    assert str(build(uplink=written).uplink.codec) == written
 
 
 def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:

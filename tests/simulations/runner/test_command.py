@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.strategies import Compressed
 from simulations.config import Settings, default_run_config
 from simulations.data import load_dataset
@@ -19,6 +18,7 @@ from simulations.experiments import EXPERIMENTS, Run
 from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.main import main
+from simulations.strategy import build_strategy
 from tests.support.simulation_runs import Started, run
 
 SMALL = (
@@ -109,8 +109,8 @@ def test_experiments_expand_to_uniquely_named_runs(name: str) -> None:
 
 def test_the_default_experiment_is_the_default_task_and_compression() -> None:
     (only,) = read_arguments([]).runs
-    uplink = str(Compressed(FedAvg()).uplink.codec)
-    assert only.settings.to_run_config() == {**default_run_config(), "uplink": uplink}
+    assert only.settings.to_run_config() == default_run_config()
+    assert build_strategy(only.settings).uplink == Compressed(FedAvg()).uplink
     assert only.num_clients >= 20
 
 
@@ -125,7 +125,7 @@ def test_a_folder_of_an_earlier_release_keeps_its_defaults(
     assert {run.settings.downlink for run in compare(place)} == {"identity()"}
     place[3] = "new"
     last = compare(place)[-1].settings
-    assert (last.uplink, last.downlink) == (DEFAULT_UPLINK, "auto")
+    assert (last.uplink, last.downlink) == ("auto", "auto")
 
 
 def compare(place: list[str]) -> list[Run]:

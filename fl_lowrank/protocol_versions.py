@@ -32,8 +32,10 @@ RESENDS = BIT_LIMIT = 10
 #: Release 0.11, for replies: masks of whole rows and columns, which the server also
 #: applies if the strategy sees only the mean.
 KEPT_LINES = 11
+#: Release 0.13, for clients: windows of masked integers under secure aggregation.
+WINDOWS = 12
 #: The protocol version of this release.
-NEWEST = 11
+NEWEST = 12
 
 
 def cap_protocol_version(protocol_version: int, *, packed: bool, classed: bool) -> int:

@@ -23,6 +23,7 @@ from flwr.app import (
 )
 
 from ..errors import WireError
+from ..flower.arrays import views_of
 from ..flower.internals import (
     NUMPY,
     ClientAppCallable,
@@ -33,9 +34,10 @@ from ..flower.internals import (
     owner_of,
 )
 from ..flower.npy import read_array
-from ..wire.requests import REFUSAL_KEY, REQUEST_KEY, STYPE
-from . import wire
+from ..wire.requests import MASKING_KEY, REFUSAL_KEY, REQUEST_KEY, STYPE
+from . import masked, wire
 from .arrays import to_record, to_tensors
+from .windows import Plan
 
 #: Flower's status codes: success, and those that reject ``fit`` and ``evaluate``.
 _OK, _FAILED = 0, {"fit": 3, "evaluate": 4}
@@ -90,7 +92,8 @@ def fetch_parameters(
 def _register(
     answer: Mod, message: Message, context: Context, app: ClientAppCallable
 ) -> Message:
-    """Return the mod's registration as the client's properties."""
+    """Return the mod's registration as the client's properties, or its omitted bits."""
+    config = message.content.config_records["getpropertiesins.config"]
     if (blocker := _find_blocking_mod()) is not None:
         reason = (
             f"{blocker} comes before the compression and cannot read compressed "
@@ -101,6 +104,13 @@ def _register(
         properties = ConfigRecord({REFUSAL_KEY: str(reply.error.reason)})
     else:
         properties = reply.content.config_records[REQUEST_KEY]
+    if MASKING_KEY in properties:
+        wanted = config.get(masked.OMITTED_BITS_KEY)
+        try:
+            bits = masked.select_omitted(properties[MASKING_KEY], wanted)
+            properties = ConfigRecord({masked.OMITTED_BITS_KEY: bits})
+        except WireError as error:
+            properties = ConfigRecord({REFUSAL_KEY: str(error)})
     content = RecordDict(
         {
             "getpropertiesres.properties": properties,
@@ -133,25 +143,33 @@ def _serve_request(
     try:
         record = original.array_records[f"{ins}.parameters"]
         request, model = wire.unpack_request(to_tensors(record), _type_of(record))
+        plan = _read_plan(original)
     except WireError as error:
         log(WARNING, "CompressionMod: %s", error)
         return _reject(task, message, str(error))
+    is_masked = task == "fit" and masked.is_secure(original)
     results: list[Message] = []
 
     def call_app(restored: Message, context: Context) -> Message:
         model = restored.content.array_records["arrays"]
         records = {f"{ins}.parameters": _unnamed(to_tensors(model), NUMPY)}
         content = RecordDict({**original, **records})
+        content.pop(masked.PLAN_KEY, None)
         with _hiding_own_state(context):
             result = app(_with_content(message, content), context)
         results.append(result)
         if result.has_error():
             return result
+        if is_masked:
+            kept = _compress_masked_result(result.content, plan, model)
+            return Message(kept, reply_to=restored)
         return Message(_translate_result(res, result.content, model), reply_to=restored)
 
     config = ConfigRecord({**original.config_records[f"{ins}.config"]})
     config[REQUEST_KEY] = request
     content = RecordDict({"arrays": model, "config": config})
+    if is_masked:
+        content[MASKING_KEY] = ConfigRecord()
     reply = answer(_with_content(message, content), context, call_app)
     if reply.has_error():  # the app's own error, or else the mod's
         is_of_app = results and reply is results[-1]
@@ -165,6 +183,24 @@ def _serve_request(
                 to_tensors(record), STYPE
             )
     return results[-1]
+
+
+def _read_plan(content: RecordDict) -> Plan | None:
+    """Return a message's plan for masked arrays; raise `WireError` if it is damaged."""
+    record = content.config_records.get(masked.PLAN_KEY)
+    return None if record is None else masked.unpack_plan(record.get(masked.PLAN_KEY))
+
+
+def _compress_masked_result(
+    result: RecordDict, plan: Plan | None, model: ArrayRecord
+) -> RecordDict:
+    """Compress a result in place, if it is masked; return what the mod must keep."""
+    if plan is None:
+        return RecordDict()
+    omitted = masked.compress_reply(result, plan, list(views_of(model).values()))
+    if omitted is None:
+        return RecordDict()
+    return RecordDict({MASKING_KEY: ConfigRecord({MASKING_KEY: omitted})})
 
 
 @contextmanager

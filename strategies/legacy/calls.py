@@ -6,11 +6,11 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from logging import WARNING
-from typing import Any
+from typing import Any, NamedTuple
 
 from flwr.app import (
     DEFAULT_TTL,
@@ -26,7 +26,7 @@ from flwr.app import (
 from flwr.common import Code, Parameters, Status
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
-from fl_lowrank.flower.arrays import wrap_bytes_in_record
+from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
 from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
 from fl_lowrank.legacy import wire
 from fl_lowrank.legacy.arrays import (
@@ -36,6 +36,7 @@ from fl_lowrank.legacy.arrays import (
     to_tensors,
 )
 from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
@@ -52,6 +53,13 @@ from .shapes import Form, describe_form, find_odd_forms
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
+
+
+class MaskedReply(NamedTuple):
+    """What a client has sent to a secure aggregation; ``costs`` if it is compressed."""
+
+    tensors: Sequence[bytes]
+    costs: Sequence[ArrayCost] | None
 
 
 @dataclass(eq=False)
@@ -74,6 +82,12 @@ class Call:
         What the app receives.
     returned, pending : Parameters, optional
         The parameters of the result, and what stands for them until they are checked.
+    is_masked : bool
+        Whether the call belongs to a secure aggregation.
+    records : Mapping
+        What the call's message must carry beside the app's records.
+    masked : MaskedReply, optional
+        The masked arrays of the result, which are only counted.
     """
 
     message: Message
@@ -84,6 +98,9 @@ class Call:
     result: Any = None
     returned: Parameters | None = None
     pending: Parameters | None = None
+    is_masked: bool = False
+    records: Mapping[str, ConfigRecord] = field(default_factory=dict)
+    masked: MaskedReply | None = None
 
     @property
     def node(self) -> int:
@@ -108,11 +125,18 @@ class Calls:
     ----------
     round : int
         The round that calls count for.
+    counts_plain_dtypes : bool
+        Whether the uncompressed size of a model is that before `ModelNamer` converts
+        its dtypes. The mean of a secure aggregation is always float64.
+    has_logged_settings : bool
+        Whether the log says how updates are sent, which the first message decides.
     """
 
     def __init__(self, run: Run) -> None:
         self.run = run
         self.round = max(run.progress.round, 1)
+        self.counts_plain_dtypes = False
+        self.has_logged_settings = False
         uplink = run.state.uplink
         self.namer = ModelNamer(
             keeps_dtypes=not uplink.is_lossless, rules=uplink.patterns.rules
@@ -154,7 +178,21 @@ class Calls:
             resolve_indices("personal", uplink.personal, model),
         )
         self.run.begin(model)
-        self.run.log_settings()
+
+    def log_settings(self) -> None:
+        """Log the uplink's settings once, as soon as the run has begun."""
+        run = self.run
+        with run.lock:
+            if self.has_logged_settings or not run.has_begun:
+                return
+            self.has_logged_settings = True
+            run.explain_defaults()
+            run.log_settings()
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether a call to train has passed a hook since the last instructions."""
+        return bool(self._trained)
 
     @cpu_by_default()
     def announce(self, purpose: Purpose, instructions: Mapping[int, Any]) -> None:
@@ -188,9 +226,18 @@ class Calls:
 
     @cpu_by_default()
     def open(
-        self, node: int, cid: str, purpose: Purpose, ins: Any, timeout: float | None
+        self,
+        node: int,
+        cid: str,
+        purpose: Purpose,
+        ins: Any,
+        timeout: float | None,
+        bypass: Cause | None = None,
     ) -> tuple[Call, Any]:
-        """Count an instruction; return its call, and the instruction to send."""
+        """Count an instruction; return its call, and the instruction to send.
+
+        ``bypass`` says why the instruction must stay unchanged, if it must.
+        """
         sent = copy_parameters(getattr(ins, "parameters", None))
         with self.run.lock:
             earlier = [c for c in self._open if c.node == node and c.reply is not None]
@@ -204,7 +251,8 @@ class Calls:
             if sent.tensors and not is_announced:
                 run.record_custom_sampling()  # the app has chosen this recipient
             registry = self.run.state.registry
-            compresses = registry.is_registered(node) and self.can_compress(ins)
+            is_able = bypass is None and registry.is_registered(node)
+            compresses = is_able and self.can_compress(ins)
             model = self.read_model(sent) if compresses else _as_bytes(sent)
             call = Call(self._message(node, purpose, model, ins.config), cid, sent)
             self._open.append(call)
@@ -220,11 +268,11 @@ class Calls:
                 counts_as="train" if sent.tensors and not is_announced else None,
             )
             if not compresses:
-                send(bypass=self._explain_plain_call(ins))
+                send(bypass=bypass or self._explain_plain_call(ins))
                 return call, ins
             # The transport enforces shorter timeouts, whatever the client's clock says.
             run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
-            send()
+            send(plain_sizes=self._measure_plain_model(sent, model))
             content = call.message.content
             if not isinstance(content.config_records["config"].get(REQUEST_KEY), bytes):
                 return call, ins  # the client is busy with another call
@@ -233,6 +281,15 @@ class Calls:
             ins = copy(ins)
             ins.parameters = self._pack_request(call, content)
             return call, ins
+
+    def _measure_plain_model(
+        self, sent: Parameters, model: ArrayRecord
+    ) -> Mapping[str, int] | None:
+        """Return the sizes of a model as the app has passed it, if these count."""
+        if not self.counts_plain_dtypes:
+            return None
+        record = to_record(sent.tensors, sent.tensor_type, list(model))
+        return None if record is None else Model({"arrays": record}).sizes
 
     def rebuild_refused(self, call: Call, result: Any) -> Parameters | None:
         """Return the parameters to send again, if the client lacks its reference."""
@@ -350,9 +407,14 @@ class Calls:
         exchanges = {
             id_: Exchange(call.sent, list(self.read_model(call.sent)), call.returned)
             for id_, call in by_id.items()
-            if _has_succeeded(call)
+            if _has_succeeded(call) and not call.is_masked
         }
-        inbox = LegacyInbox(self.run.state, exchanges)
+        masked_costs = {
+            id_: call.masked.costs
+            for id_, call in by_id.items()
+            if call.masked is not None and call.masked.costs is not None
+        }
+        inbox = LegacyInbox(self.run.state, exchanges, masked_costs)
         restored = self.run.decompress(replies, by_id.keys(), self.round, inbox)
         return {by_id[m.metadata.reply_to_message_id]: m for m in restored}
 
@@ -423,12 +485,17 @@ def _as_bytes(parameters: Parameters) -> ArrayRecord:
     return ArrayRecord({str(i): array for i, array in enumerate(arrays)})
 
 
+def is_refusal(result: Any) -> bool:
+    """Return whether a result says that the client's mod has refused the call."""
+    status = result.status
+    return bool(status.code != Code.OK and status.message.startswith(wire.REJECTED))
+
+
 def _read_refusal(call: Call, result: Any) -> Message | None:
     """Return a result as an error reply, if the client's mod has refused the call."""
-    status = result.status
-    if status.code == Code.OK or not status.message.startswith(wire.REJECTED):
+    if not is_refusal(result):
         return None
-    error = Error(ErrorCode.MOD_FAILED_PRECONDITION, status.message)
+    error = Error(ErrorCode.MOD_FAILED_PRECONDITION, result.status.message)
     return _reply_to(call, error=error)
 
 
@@ -444,7 +511,9 @@ def _to_reply(call: Call) -> Message:
     if values := replace_by_blanks(getattr(call.result, "metrics", None)):
         content["values"] = values
     is_update = call.has_request and status.code == Code.OK
-    if is_update and returned and returned.tensor_type == STYPE:
+    if call.masked is not None:
+        content["arrays"] = _as_bytes(Parameters(list(call.masked.tensors), NUMPY))
+    elif is_update and returned and returned.tensor_type == STYPE:
         content["arrays"] = wrap_bytes_in_record(b"".join(returned.tensors))
     elif returned is not None:
         content["arrays"] = _as_bytes(returned)

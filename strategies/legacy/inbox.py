@@ -21,6 +21,7 @@ from fl_lowrank.flower.arrays import as_real
 from fl_lowrank.flower.internals import NUMPY
 from fl_lowrank.flower.npy import read_array
 from fl_lowrank.legacy import wire
+from fl_lowrank.plan.costs import ArrayCost
 
 from ..aggregation.inbox import Inbox
 from ..aggregation.replies import ParsedReply, ReceivedReply
@@ -45,9 +46,21 @@ class LegacyInbox(Inbox):
     ----------
     exchanges : Mapping
         The parameters of each successful call, by the ID of its message.
+    masked_costs : Mapping
+        Likewise, the bytes of each compressed reply to a secure aggregation.
     """
 
     exchanges: Mapping[str, Exchange]
+    masked_costs: Mapping[str, Sequence[ArrayCost]]
+
+    def _count_reply(self, pending: PendingRequest, reply: Message) -> None:
+        costs = self.masked_costs.get(reply.metadata.reply_to_message_id)
+        if costs is None:
+            super()._count_reply(pending, reply)
+            return
+        sizes = {cost.name: cost.dense_bytes for cost in costs}
+        self.run_state.ledger.note(reply, "up", pending, sum(sizes.values()), sizes)
+        self.run_state.ledger.add_arrays("up", costs)
 
     def parse_reply(self, pending: PendingRequest, message: Message) -> ReceivedReply:
         """See `Inbox`. The arrays of an uncompressed result are named by position."""

@@ -69,11 +69,13 @@ def register_clients(
         requests = {n: registry.create_request(n, run_id, seconds) for n in new}
         for node in new:
             registry.record_asked(node)
-    answers = _ask(new, requests, seconds) if run.settings.registration else {}
+    configs = {node: {REQUEST_KEY: request} for node, request in requests.items()}
+    asks = run.settings.registration
+    answers = ask_for_properties(new, configs, seconds) if asks else {}
     with run.lock:
         for node, proxy in new.items():
             answer = answers.get(node, f"no answer within {seconds:g} s")
-            if not run.settings.registration:
+            if not asks:
                 registry.assume_registered(node)
             elif isinstance(answer, str):
                 log(WARNING, _FAILED, getattr(proxy, "cid", node), answer)
@@ -91,8 +93,10 @@ def register_clients(
         run_state.advice.warn_once(_REGISTERED, count, level=INFO)
 
 
-def _ask(
-    proxies: Mapping[int, Any], requests: Mapping[int, bytes], seconds: float
+def ask_for_properties(
+    proxies: Mapping[int, Any],
+    configs: Mapping[int, Mapping[str, bytes]],
+    seconds: float,
 ) -> dict[int, Mapping[str, Any] | str]:
     """Return each client's properties or error, until none has come for ``seconds``.
 
@@ -108,7 +112,7 @@ def _ask(
             while True:
                 node, proxy = unasked.popleft()
                 try:
-                    ins = GetPropertiesIns({REQUEST_KEY: requests[node]})
+                    ins = GetPropertiesIns(dict(configs[node]))
                     answer = dict(proxy.get_properties(ins, seconds, 0).properties)
                 except Exception as error:  # each transport has its own exceptions
                     arrived.put((node, repr(error)[:1000]))

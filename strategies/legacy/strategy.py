@@ -105,12 +105,16 @@ class LegacyStrategy(Strategy):
     def aggregate_fit(self, *args: Any, **kwargs: Any) -> Any:
         """Let the inner strategy aggregate the usable results; write the checkpoint."""
         transport = self._end_round(args, kwargs)
-        aggregated = self._call_aggregate_fit(transport.calls, args, kwargs)
         calls = transport.calls
+        results = argument(args, kwargs, 1, "results")
+        aggregated: Any = None, {}  # Flower then keeps the old model
+        if transport.secure.restore_sum(results, transport.proxies):
+            aggregated = self._call_aggregate_fit(calls, args, kwargs)
         run = transport.calls.run
         model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
         if isinstance(model, Parameters):
             self._last_model = copy_parameters(model)
+            transport.secure.record_global_model(model)
         with run.lock:
             run.progress.round = self._last_round = self._round_of(args, kwargs)
             if run.settings.checkpoint is not None:
@@ -237,6 +241,7 @@ class LegacyStrategy(Strategy):
         is_first = self._transport is None
         transport = self._enter(manager)
         calls = transport.calls
+        transport.secure.end_halted_round()
         if (
             transport.rounds_before  # the app calls Server.fit in a loop of its own
             or not self._samples_freely()

@@ -16,6 +16,7 @@ from fl_lowrank.legacy import wire
 from ..ledger import Purpose
 from .calls import Call, Calls
 from .register import register_clients
+from .secure import SecureAggregation
 
 _READ_TOO_EARLY = (
     "code that runs before the compression cannot read compressed models, so the "
@@ -45,6 +46,8 @@ class Transport:
     ----------
     calls : Calls
         Translates the calls.
+    secure : SecureAggregation
+        Compresses the replies to a workflow of secure aggregation.
     proxies : dict
         The proxies of the connected nodes, by node ID.
     sampled : list of int
@@ -63,6 +66,7 @@ class Transport:
 
     def __init__(self, calls: Calls) -> None:
         self.calls = calls
+        self.secure = SecureAggregation(calls)
         self.proxies: dict[int, Any] = {}
         self.sampled: list[int] = []
         self.pushed: dict[str, tuple[Call, Message]] = {}
@@ -78,6 +82,11 @@ class Transport:
     def is_sending(self) -> bool:
         """Whether an outer hook is sending a call in this thread."""
         return getattr(self._thread, "is_sending", False)
+
+    @property
+    def is_in_round(self) -> bool:
+        """Whether a message belongs to a round of this run, and to no outer hook."""
+        return not (self.is_sending or self.is_idle or self.is_replaced)
 
     def accepts(self, task: str, ins: Any, group_id: object) -> bool:
         """Return whether a call belongs to this run, and no outer hook has taken it.
@@ -107,7 +116,13 @@ class Transport:
             self._thread.is_sending = before
 
     def open(
-        self, node: int, task: str, ins: Any, timeout: float | None
+        self,
+        node: int,
+        task: str,
+        ins: Any,
+        timeout: float | None,
+        *,
+        is_masked: bool = False,
     ) -> tuple[Call, Any]:
         """Begin a call of the method ``task``; return it with the instruction to send.
 
@@ -116,17 +131,22 @@ class Transport:
         calls = self.calls
         purpose: Purpose = "train" if task == "fit" else "evaluate"
         with self._keeping_errors():
-            if calls.can_compress(ins):
+            can_compress = calls.can_compress(ins)
+            calls.log_settings()
+            if can_compress and (self.secure.compresses or not is_masked):
                 with calls.run.registration_lock:
                     nodes, self.sampled = [*self.sampled, node], []
                     register_clients(calls.run, nodes, self.proxies, timeout)
                     self._record_connected()
             cid = getattr(self.proxies.get(node), "cid", node)
             with calls.run.lock:
-                opened = calls.open(node, str(cid), purpose, ins, timeout)
+                bypass = self.secure.plan_call(node, ins) if is_masked else None
+                call, ins = calls.open(node, str(cid), purpose, ins, timeout, bypass)
+                if is_masked:
+                    self.secure.attach_plan(call)
                 if task in ("fit", "evaluate"):
                     calls.run.state.registry.record_model(node)
-            return opened
+            return call, ins
 
     def _record_connected(self) -> None:
         """Tell the run who is connected, once in a round and after each change."""
@@ -152,7 +172,8 @@ class Transport:
         """End a call with an error; return whether to repeat it uncompressed.
 
         That helps if a mod of the client has taken our tensors for ``.npy`` data, which
-        NumPy reports as pickled data. Such a mod cannot be recognized in advance.
+        NumPy reports as pickled data. Such a mod cannot be recognized in advance. A
+        masked call is never repeated, since its client might mask twice.
         """
         is_unread = call.has_request and call.node not in self._has_trained
         repeats = is_unread and "pickled" in reason
@@ -161,7 +182,7 @@ class Transport:
                 registry = self.calls.run.state.registry
                 registry.exclude(call.node, _READ_TOO_EARLY, permanently=True)
             self.calls.fail(call, Error(code, reason[:1000]))
-        return repeats
+        return repeats and not call.is_masked
 
     @contextmanager
     def _keeping_errors(self) -> Iterator[None]:

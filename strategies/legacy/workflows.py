@@ -12,21 +12,20 @@ from typing import Any, NamedTuple
 from flwr.app import Error, Message, RecordDict
 from flwr.compat.common import recorddict_compat as records
 
-from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
+from fl_lowrank.legacy import masked
 
-from ..messaging.matching import is_compressed, renew_message, restore_first_ids
-from .calls import Call
+from ..messaging.matching import (
+    error_reply,
+    is_compressed,
+    renew_message,
+    restore_first_ids,
+)
+from .calls import Call, is_refusal
 from .transport import Transport
 
 #: Seconds after a message has expired in which Flower's own error reply may arrive.
 _GRACE_SECONDS = 10.0
-#: The record in every message of a secure aggregation.
-_SECURE_KEY = "secaggplus_configs"
-_SECURE_AGGREGATION = (
-    "Compressed: SecAgg and SecAgg+ are not supported, because masked updates can only "
-    "be summed uncompressed; remove either Compressed(...) or the SecAgg workflow"
-)
 
 
 class _Task(NamedTuple):
@@ -106,7 +105,7 @@ def _on_send_and_receive(
     while True:  # repeats only the calls that `Transport.fail` wants uncompressed
         send = partial(method, timeout=wait)
         begin = time.monotonic()
-        arrived, ids = _send(transport, send, messages, timeout)
+        arrived, ids = _send(transport, send, messages, timeout, waits=True)
         if transport.is_sending:
             return arrived  # the outer hook restores these replies
         left = None if wait is None else wait - (time.monotonic() - begin)
@@ -170,7 +169,9 @@ def _rebuild_message(transport: Transport, arrival: _Arrival) -> Message | None:
     if parameters is None:
         return None
     record = records.parameters_to_arrayrecord(parameters, keep_input=True)
-    content = RecordDict({**first.content, f"{task.name}ins.parameters": record})
+    content = RecordDict(
+        {**first.content, **call.records, f"{task.name}ins.parameters": record}
+    )
     return renew_message(first.metadata, content, time.time())
 
 
@@ -186,7 +187,7 @@ def _on_push(
     ]
     if not transport.is_sending:
         _receive(transport, [], awaited=expired)
-    return _send(transport, method, list(messages), None)[0]
+    return _send(transport, method, list(messages), None, waits=False)[0]
 
 
 def _on_pull(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:
@@ -207,10 +208,18 @@ HANDLERS: dict[str, Callable[..., Any]] = {
 
 
 def _send(
-    transport: Transport, send: Any, messages: list[Message], timeout: float | None
+    transport: Transport,
+    send: Any,
+    messages: list[Message],
+    timeout: float | None,
+    *,
+    waits: bool,
 ) -> tuple[list[Any], set[str]]:
-    """Pass compressed messages to ``send``; return its output, and the calls' IDs."""
-    opened = [_open(transport, message, timeout) for message in messages]
+    """Pass compressed messages to ``send``; return its output, and the calls' IDs.
+
+    ``waits`` says whether the caller will receive the replies itself.
+    """
+    opened = [_open(transport, message, timeout, waits=waits) for message in messages]
     ids = set[str]()
     try:
         with transport.sending():
@@ -229,22 +238,28 @@ def _send(
 
 
 def _open(
-    transport: Transport, message: Message, timeout: float | None
+    transport: Transport, message: Message, timeout: float | None, *, waits: bool
 ) -> tuple[Message, Call | None]:
     """Return the message to send, and its call if it has one."""
     metadata = message.metadata
-    if _SECURE_KEY in message.content and not transport.is_idle:
-        raise SettingError(_SECURE_AGGREGATION)
+    if is_masked := masked.is_secure(message.content):
+        if not transport.is_in_round:
+            return message, None
+        transport.secure.read_stage(message, timeout, can_restore=waits)
     if (task := _find_task(message)) is None:
         return message, None
     ins = task.read_instruction(message.content)
     if not transport.accepts(task.name, ins, metadata.group_id):
         return message, None
     seconds = min(timeout, metadata.ttl) if timeout else metadata.ttl
-    call, ins = transport.open(metadata.dst_node_id, task.name, ins, seconds)
+    call, ins = transport.open(
+        metadata.dst_node_id, task.name, ins, seconds, is_masked=is_masked
+    )
     if call.has_request:
         record = records.parameters_to_arrayrecord(ins.parameters, keep_input=True)
-        message = _with_records(message, {f"{task.name}ins.parameters": record})
+        message = _with_records(
+            message, {**call.records, f"{task.name}ins.parameters": record}
+        )
     return message, call
 
 
@@ -265,10 +280,15 @@ def _receive(
             # Without its call, a compressed result cannot be decoded.
             if reply.has_error() or not _holds_compressed_result(reply):
                 kept.append((reply, None))
+                if transport.is_in_round and _holds_keys(reply):
+                    transport.secure.count_keys(reply.content, "up")
             else:
                 log(WARNING, "Compressed: discarded a late or repeated reply")
             continue
         call, message = pushed
+        if failure is None and call.is_masked:
+            kept.append((_close_masked(transport, call, reply, result), None))
+            continue
         if failure is None:
             result = transport.close(call, result)
             kept.append((reply, partial(task.write_result, result)))
@@ -286,11 +306,30 @@ def _receive(
     return [_with_records(m, write()) if write else m for m, write in kept], again
 
 
+def _close_masked(
+    transport: Transport, call: Call, reply: Message, result: Any
+) -> Message:
+    """Return a reply that Flower can sum, or an error, which is a dropout to Flower."""
+    if is_refusal(result):
+        reason = result.status.message
+    else:
+        reason = transport.secure.restore_reply(call, reply.content, result)
+    transport.close(call, result)
+    transport.calls.settle()  # frees the compressed bytes
+    return reply if reason is None else error_reply(reply, reason)
+
+
+def _holds_keys(reply: Message) -> bool:
+    return reply.has_content() and masked.is_secure(reply.content)
+
+
 def _find_task(message: Message) -> _Task | None:
     return next((t for t in _TASKS if f"{t.name}ins.config" in message.content), None)
 
 
 def _holds_compressed_result(reply: Message) -> bool:
+    if masked.holds_frame(reply.content):
+        return True
     return "fitres.parameters" in reply.content and is_compressed(reply)
 
 

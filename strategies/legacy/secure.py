@@ -1,0 +1,360 @@
+"""Follows the stages of Flower's secure aggregation, and compresses its masked replies.
+
+Flower's workflow stays unchanged. It sums and unmasks the windows that `workflows`
+gives it in the place of masked arrays, so its mean is meaningless until
+`SecureAggregation.restore_sum` has unwrapped it for the strategy.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from logging import INFO, WARNING
+from typing import Any
+
+from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.common import FitRes
+
+from fl_lowrank.errors import WireError
+from fl_lowrank.flower.arrays import views_of
+from fl_lowrank.flower.coalescing import estimate_socket_bytes
+from fl_lowrank.flower.internals import log
+from fl_lowrank.legacy import masked
+from fl_lowrank.legacy.windows import Plan, Ranges, Window
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import ArrayCost
+from fl_lowrank.plan.findings import identify_arrays
+from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.protocol_versions import WINDOWS
+
+from ..ledger import Direction
+from ..messaging.compressed_downlink import CompressedDownlink
+from ..reporting.envelopes import estimate_envelopes
+from ..reporting.value_sizes import measure_content
+from . import secure_ways as ways
+from .calls import Call, Calls, MaskedReply
+from .secure_sum import Contribution, MissingBits, SecureRound, UnverifiedSum
+
+_SETUP, _COLLECT, _UNMASK = "setup", "collect_masked_vectors", "unmask"
+#: The size of a masked integer in Flower's own replies.
+_PLAIN_BYTES = 8
+
+_FIRST_LINE = (
+    "Compressed: secure aggregation; clients send %s. For statistics, for noise that "
+    "the app's own code adds, and for a DP wrapper outside Compressed, set "
+    'uplink="identity()", downlink=None'
+)
+_WIDTHS = {
+    ways.Width.PACKED: "their masked integers packed, so the result is Flower's",
+    ways.Width.FULL: "their masked updates at full width",
+    ways.Width.WINDOW: "a window of the bits of their masked updates",
+}
+_UNTOUCHED = "%s: secure aggregation continues without compression, because %s"
+_OTHER_GRID = (
+    "its messages do not pass send_and_receive of the Grid that DefaultWorkflow was "
+    "given; pass that Grid on to the workflow's stages"
+)
+_OTHER_FLOWER = "this Flower release has changed its messages; upgrade fl-lowrank"
+_OLD_CLIENT = (
+    "%s: %s takes part in secure aggregation uncompressed, because its release of "
+    "fl-lowrank is older than 0.13; upgrade it"
+)
+_NOT_MASKED = (
+    "the mod has found no masked arrays to compress, so the client takes part "
+    "uncompressed; write ClientApp(client_fn, mods=[CompressionMod(), secaggplus_mod])"
+)
+_DAMAGED = "Compressed: the masked reply of %s is damaged, and counts as a dropout: %s"
+_MISSING_BITS = (
+    "Compressed: round %s keeps the old model, because its secure sum has overflowed, "
+    "and not all clients have sent the omitted bits (%s). The next round has the full "
+    "width"
+)
+_UNVERIFIED = (
+    "Compressed: round %s keeps the old model, because its secure sum fails "
+    "verification, and later rounds are not compressed. If a wrapper outside "
+    "Compressed changes the results, make Compressed the outermost wrapper, or set "
+    'uplink="identity()", downlink=None'
+)
+
+
+class SecureAggregation:
+    """The state of a run's secure aggregation; a checkpoint holds none of it.
+
+    Attributes
+    ----------
+    calls : Calls
+        Compresses the models, and counts the bytes.
+    """
+
+    def __init__(self, calls: Calls) -> None:
+        self.calls = calls
+        self._is_off = not calls.run.compresses
+        self._width: ways.Width | None = None  # until the first secure round
+        self._round: SecureRound | None = None
+        self._last: ways.LastSum | None = None
+        self._needs_full_width = False
+
+    @property
+    def compresses(self) -> bool:
+        """Whether clients are asked to compress their masked replies in this round."""
+        return self._round is not None and not self._is_off
+
+    # The messages of the stages
+
+    def read_stage(
+        self, message: Message, timeout: float | None, *, can_restore: bool
+    ) -> None:
+        """Count a message of the workflow, and note what it says about the round.
+
+        Raises
+        ------
+        SettingError
+            If the settings cannot work under secure aggregation.
+        """
+        content = message.content
+        self.count_keys(content, "down")
+        self.calls.counts_plain_dtypes = True
+        if self._is_off:
+            return
+        if self._width is None:
+            self._width = ways.select_width(self.calls.run.settings)
+            self.calls.has_logged_settings = True
+            log(INFO, _FIRST_LINE, _WIDTHS[self._width])
+        record = content.config_records.get(masked.STAGE_RECORD, {})
+        stage = record.get("stage")
+        if stage == _SETUP:
+            ranges = _read_ranges(record)
+            self._round = None if ranges is None else SecureRound(ranges)
+        if not can_restore:
+            self._turn_off(_OTHER_GRID)
+        elif self._round is None or ("fitins.config" in content) != (stage == _COLLECT):
+            self._turn_off(_OTHER_FLOWER)
+        elif stage == _COLLECT:
+            self._round.timeout = timeout
+        elif stage == _UNMASK:
+            self._round.unmasked.add(message.metadata.dst_node_id)
+
+    def count_keys(self, content: RecordDict, direction: Direction) -> None:
+        """Count the keys and shares in a message, which plain Flower sends too."""
+        record = content.config_records.get(masked.STAGE_RECORD, {})
+        keys = {key: x for key, x in record.items() if key != masked.MASKED_KEY}
+        own = RecordDict({masked.STAGE_RECORD: ConfigRecord(keys)})
+        size = measure_content(own).total()
+        network = (size, 0) if direction == "up" else (0, size)
+        if not content.array_records:  # otherwise its call counts the rest
+            size += estimate_envelopes(own, direction, None)[direction]
+            network = estimate_socket_bytes(own, direction, coalesced=False)
+        envelopes = {
+            direction: size,
+            f"plain {direction}": size,
+            "network up": network[0],
+            "network down": network[1],
+            "plain network": sum(network),
+        }
+        with self.calls.run.lock:
+            self.calls.run.state.ledger.add_envelopes(envelopes)
+
+    def _turn_off(self, reason: str) -> None:
+        if not self._is_off:
+            self._is_off = True
+            self.calls.run.state.advice.warn_once(_UNTOUCHED, reason)
+
+    def plan_call(self, node: int, ins: Any) -> Cause | None:
+        """Plan the round at its first model; return why a call gets no plan, if so."""
+        round_, state = self._round, self.calls.run.state
+        if round_ is None or self._is_off:
+            return Cause.SECURE_UNTOUCHED
+        with self.calls.run.lock:
+            model = views_of(self.calls.read_model(ins.parameters))
+            if round_.plan is None:
+                round_.names, round_.model = list(model), list(model.values())
+                round_.plan = self._create_plan(round_, model)
+            if not model:
+                return Cause.NO_ARRAYS
+            if not state.registry.is_registered(node):
+                return Cause.NOT_REGISTERED
+            if not state.registry.capabilities(node).supports(WINDOWS):
+                state.advice.warn_once(_OLD_CLIENT, state.registry.client_key(node))
+                return Cause.OLD_CLIENT
+        if not ways.have_same_shapes(round_.model, list(model.values())):
+            return Cause.SECURE_UNTOUCHED
+        return None
+
+    def _create_plan(self, round_: SecureRound, model: Mapping[str, Any]) -> Plan:
+        run = self.calls.run
+        windows: tuple[Window | None, ...] = ()
+        if self._last is None:
+            # The mean of packed arrays would keep the downlink's error.
+            run.outbox.exact_cause = Cause.SECURE_START
+        else:
+            if self._width is ways.Width.WINDOW and not self._needs_full_width:
+                round_.nmse = ways.select_target(run.state)
+            windows = ways.choose_windows(
+                model, self._last, round_.ranges, run.state, round_.nmse
+            )
+        return Plan(round_.ranges, secrets.randbits(64), windows)
+
+    def attach_plan(self, call: Call) -> None:
+        """Mark a call as masked, and give it the round's plan if it has a request."""
+        call.is_masked = True
+        if call.has_request:
+            assert self._round is not None
+            assert self._round.plan is not None
+            packed = masked.pack_plan(self._round.plan)
+            call.records = {masked.PLAN_KEY: ConfigRecord({masked.PLAN_KEY: packed})}
+            size = len(packed) + 2 * len(masked.PLAN_KEY)
+            self.calls.run.state.ledger.add_envelopes(Counter(down=size))
+
+    def restore_reply(
+        self, call: Call, reply: RecordDict, result: FitRes
+    ) -> str | None:
+        """Expand a masked reply in place; return why it is a dropout, if it is one."""
+        self.count_keys(reply, "up")
+        state, round_ = self.calls.run.state, self._round
+        tensors = masked.find_masked_tensors(reply)
+        call.masked = MaskedReply(tensors or [], None)
+        if tensors is None:
+            self._turn_off(_OTHER_FLOWER)
+        if round_ is None or round_.plan is None:
+            return None
+        sent = self._read_sent_arrays(call, round_)
+        arrays = list[masked.ExpandedArray]()
+        try:
+            weight = _read_weight(result, round_.ranges)
+            if call.has_request and tensors is not None:
+                if masked.are_uncompressed(tensors):
+                    state.registry.exclude(call.node, _NOT_MASKED, permanently=True)
+                else:
+                    arrays = masked.expand_reply(tensors, round_.plan, sent)
+        except WireError as error:
+            log(WARNING, _DAMAGED, state.registry.client_key(call.node), error)
+            state.ledger.add_dropped(self.calls.round)
+            return str(error)
+        if arrays:
+            record = reply.config_records[masked.STAGE_RECORD]
+            record[masked.MASKED_KEY] = [array.tensor for array in arrays]
+            call.masked = call.masked._replace(costs=_list_costs(arrays[1:], round_))
+        checksums = {i: a.checksums for i, a in enumerate(arrays, -1) if a.checksums}
+        round_.contributions[call.node] = Contribution(weight, sent, checksums)
+        return None
+
+    def _read_sent_arrays(self, call: Call, round_: SecureRound) -> list[Any]:
+        """Return the arrays that a client's differences refer to.
+
+        For a client that sends no differences, any arrays of the plan's shapes will do.
+        """
+        with self.calls.run.lock:
+            model = self.calls.read_model(call.sent)
+        if id(model) not in round_.sent:  # most clients share their model
+            arrays = list(views_of(model).values())
+            fits = ways.have_same_shapes(arrays, round_.model)
+            round_.sent[id(model)] = model, arrays if fits else round_.model
+        return round_.sent[id(model)][1]
+
+    # The end of a round
+
+    def end_halted_round(self) -> None:
+        """End a round that the workflow has halted, and so has never aggregated."""
+        if self._take_round() is not None:
+            self.calls.end_round()
+
+    def _take_round(self) -> SecureRound | None:
+        round_, self._round = self._round, None
+        self.calls.run.outbox.exact_cause = None
+        return round_
+
+    def restore_sum(self, results: Any, proxies: Mapping[int, Any]) -> bool:
+        """Give the results the true mean; return False if the round has none."""
+        round_ = self._take_round()
+        fits = _list_fit_results(results)
+        if round_ is None or round_.plan is None:
+            if not self.calls.has_trained and _share_parameters(fits):
+                self._turn_off(_OTHER_GRID)
+            return True
+        is_measured = self._width is not ways.Width.PACKED and not self._is_off
+        is_measured = is_measured and round_.ranges.allows_differences
+        if not fits or not (is_measured or round_.has_differences):
+            return True
+        self._needs_full_width = False
+        try:
+            self._last = round_.restore(fits, self.calls, proxies)
+        except MissingBits as error:
+            self._needs_full_width = True
+            log(WARNING, _MISSING_BITS, self.calls.round, error)
+            return False
+        except UnverifiedSum:
+            self._is_off = True
+            log(WARNING, _UNVERIFIED, self.calls.round)
+            return False
+        with self.calls.run.lock:
+            self.calls.run.state.recovery.record_success(None, round_.names)
+        return True
+
+    def record_global_model(self, parameters: Any) -> None:
+        """Tell the downlink which arrays of a new global model must arrive exactly."""
+        downlink = self.calls.run.state.downlink
+        if self._last is None or self._is_off:
+            return
+        if isinstance(downlink, CompressedDownlink):
+            with self.calls.run.lock:
+                model = views_of(self.calls.read_model(parameters))
+                plans = ways.plan_downlink(model, self._last)
+                downlink.server.planner.record_reply(plans, identify_arrays(model))
+
+
+def _read_ranges(record: Mapping[str, Any]) -> Ranges | None:
+    """Return the ranges in a message of the first stage; None if it has none."""
+    with suppress(KeyError, TypeError, ValueError):
+        modulus = int(record["mod_range"])
+        ranges = Ranges(
+            clipping=float(record["clipping_range"]),
+            levels=int(record["target_range"]),
+            modulus_bits=modulus.bit_length() - 1,
+            max_weight=float(record["max_weight"]),
+            num_clients=int(record["sample_num"]),
+        )
+        if ranges.is_valid and modulus == 2**ranges.modulus_bits:
+            return ranges
+    return None
+
+
+def _read_weight(result: FitRes, ranges: Ranges) -> int:
+    examples = result.num_examples
+    if not isinstance(examples, int | float) or not math.isfinite(
+        examples / ranges.max_weight * ranges.levels
+    ):
+        raise WireError(f"expected a number of examples, found {examples!r:.50}")
+    return ranges.quantize_weight(examples)
+
+
+def _list_fit_results(results: Any) -> list[FitRes]:
+    """Return the results in the pairs that a workflow passes to ``aggregate_fit``."""
+    if not isinstance(results, list | tuple):  # a custom Server may pass anything
+        return []
+    pairs = (pair for pair in results if isinstance(pair, tuple | list) and pair)
+    return [pair[-1] for pair in pairs if isinstance(pair[-1], FitRes)]
+
+
+def _share_parameters(results: list[FitRes]) -> bool:
+    """Return whether all results have one object as parameters, as a secure sum has."""
+    return len(results) > 1 and len({id(r.parameters) for r in results}) == 1
+
+
+def _list_costs(
+    arrays: list[masked.ExpandedArray], round_: SecureRound
+) -> list[ArrayCost]:
+    costs = []
+    for index, array in enumerate(arrays):
+        if array.window is None:
+            mode, cause = Mode.EXACT, Cause.SECURE_PACKED
+        elif array.window == round_.ranges.full_width:
+            mode, cause = Mode.LOSSLESS, Cause.SECURE_FULL_WIDTH
+        else:
+            mode, cause = Mode.COMPRESSED, None
+        name = round_.names[index] if index < len(round_.names) else str(index)
+        sizes = array.num_bytes, _PLAIN_BYTES * array.size
+        costs.append(ArrayCost(name, mode, Reason.SECURE, *sizes, cause))
+    return costs

@@ -1,0 +1,292 @@
+"""Verifies and unwraps the sum of one round of secure aggregation."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from logging import INFO
+from threading import TIMEOUT_MAX
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord
+from flwr.common import FitRes, Parameters
+from numpy.typing import NDArray
+
+from fl_lowrank.errors import WireError
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
+from fl_lowrank.flower.arrays import record_of_views
+from fl_lowrank.flower.internals import log
+from fl_lowrank.legacy.masked import OMITTED_BITS_KEY, pack_omitted, unpack_omitted
+from fl_lowrank.legacy.windows import (
+    Failure,
+    Plan,
+    Ranges,
+    SumSize,
+    Term,
+    Unwrapped,
+    count_packed_bytes,
+    measure_sum,
+    unwrap_sum,
+)
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.costs import ArrayCost
+from fl_lowrank.plan.rules import Mode, Reason
+from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY
+
+from ..ledger import Entry
+from ..reporting.envelopes import REGISTRATION
+from .calls import Calls, copy_parameters
+from .inbox import read_valid_arrays
+from .register import ask_for_properties
+from .secure_ways import LastSum, is_too_coarse
+
+_FETCHING = (
+    "Compressed: the secure sum has outgrown or fallen below the windows of %s arrays; "
+    "fetching their omitted bits"
+)
+
+
+class MissingBits(Exception):
+    """A sum has overflowed, and a client has not sent its omitted bits."""
+
+
+class UnverifiedSum(Exception):
+    """The mean that the strategy is given is not that of the clients' replies."""
+
+
+@dataclass
+class Contribution:
+    """One client's masked reply, without its integers; see `Term`.
+
+    ``checksums`` and ``omitted`` hold the arrays that are differences, by index.
+    """
+
+    weight: int
+    sent: Sequence[NDArray[Any]]
+    checksums: Mapping[int, bytes]
+    omitted: Mapping[int, bytes] = field(default_factory=dict)
+
+
+@dataclass
+class SecureRound:
+    """One round, from the workflow's first message to the strategy's aggregation.
+
+    Attributes
+    ----------
+    ranges : Ranges
+        The workflow's settings.
+    timeout : float, optional
+        The workflow's timeout.
+    plan : Plan, optional
+        None until the first model is sent.
+    names, model : list
+        The arrays of that model.
+    nmse : float, optional
+        The target of the windows; None if all have the full width.
+    sent : dict
+        Each model that was sent, with its arrays, by the model's identity.
+    contributions : dict
+        The usable replies, by node ID.
+    unmasked : set of int
+        The nodes whose replies the workflow has summed.
+    """
+
+    ranges: Ranges
+    timeout: float | None = None
+    plan: Plan | None = None
+    names: list[str] = field(default_factory=list)
+    model: list[NDArray[Any]] = field(default_factory=list)
+    nmse: float | None = None
+    sent: dict[int, tuple[ArrayRecord, list[NDArray[Any]]]] = field(
+        default_factory=dict
+    )
+    contributions: dict[int, Contribution] = field(default_factory=dict)
+    unmasked: set[int] = field(default_factory=set)
+
+    @property
+    def has_differences(self) -> bool:
+        """Whether the workflow's mean is meaningless until it is unwrapped."""
+        return any(c.checksums for c in self.contributions.values())
+
+    def restore(
+        self, results: Sequence[FitRes], calls: Calls, proxies: Mapping[int, Any]
+    ) -> LastSum | None:
+        """Give the results the true mean; return what the next round needs of it.
+
+        Raises
+        ------
+        MissingBits, UnverifiedSum
+            If the round has no mean. The results then stay as they are.
+        """
+        # A subclass of the workflow may have left out some replies.
+        nodes = self.unmasked or set(self.contributions)
+        is_known = nodes <= self.contributions.keys()
+        self.contributions = {n: c for n, c in self.contributions.items() if n in nodes}
+        weight = sum(c.weight for c in self.contributions.values())
+        if is_known and weight == 0:  # Flower has divided by zero, as it would have
+            return None
+        unmasked, *others = (copy_parameters(r.parameters) for r in results)
+        fits_modulus = 0 < weight < 2**self.ranges.modulus_bits
+        if not (is_known and fits_modulus and all(x == unmasked for x in others)):
+            if self.has_differences:
+                raise UnverifiedSum
+            return None
+
+        means = read_valid_arrays(unmasked)
+        unwrapped = self._unwrap_arrays(means, calls, proxies)
+        sizes = dict[int, tuple[tuple[int, ...], SumSize]]()
+        for index, sent in enumerate(self.model):
+            mean = means[index] if index < len(means) else None
+            if index in unwrapped:
+                flat, size = unwrapped.pop(index)
+                record = record_of_views({"": flat.reshape(sent.shape)})
+                unmasked.tensors[index] = record[""].data
+            elif (
+                mean is not None
+                and mean.shape == sent.shape
+                and _is_weights(sent, mean)
+            ):
+                size = measure_sum(mean, self._list_terms(index), self.ranges)
+            else:
+                continue
+            sizes[index] = sent.shape, size
+        if self.has_differences:
+            restored = Parameters(unmasked.tensors, unmasked.tensor_type)
+            for result in results:
+                result.parameters = restored
+        step = 2.0 * self.ranges.clipping / weight
+        return LastSum(sizes, self.ranges.num_clients, step, len(nodes) * step)
+
+    def _list_terms(self, index: int) -> list[Term]:
+        contributions = self.contributions.values()
+        flat = {id(c.sent): c.sent[index].reshape(-1) for c in contributions}
+        return [
+            Term(
+                c.weight, flat[id(c.sent)], c.checksums.get(index), c.omitted.get(index)
+            )
+            for c in contributions
+        ]
+
+    def _unwrap_arrays(
+        self,
+        means: Sequence[NDArray[Any] | None],
+        calls: Calls,
+        proxies: Mapping[int, Any],
+    ) -> dict[int, Unwrapped]:
+        """Unwrap the arrays that hold differences, with a second request if needed."""
+        indices = {i for c in self.contributions.values() for i in c.checksums}
+        found = {index: self._unwrap(index, means) for index in sorted(indices)}
+        unwrapped = {i: x for i, x in found.items() if x is not None}
+        wanted = [
+            index
+            for index, x in found.items()
+            if x is None or (self.nmse is not None and is_too_coarse(x.size, self.nmse))
+        ]
+        if not wanted:
+            return unwrapped
+        log(INFO, _FETCHING, len(wanted))
+        if (error := self._fetch_omitted_bits(wanted, calls, proxies)) is not None:
+            if len(unwrapped) < len(found):
+                raise MissingBits(error)
+            return unwrapped  # these sums are right, only coarser than intended
+        for index in wanted:
+            unwrapped.pop(index, None)  # before another array of its size is allocated
+            if (complete := self._unwrap(index, means)) is None:
+                raise UnverifiedSum
+            unwrapped[index] = complete
+        return unwrapped
+
+    def _unwrap(
+        self, index: int, means: Sequence[NDArray[Any] | None]
+    ) -> Unwrapped | None:
+        """Unwrap one array; return None if its window has overflowed."""
+        assert self.plan is not None
+        window = self.plan.windows[index]
+        assert window is not None
+        mean = means[index] if index < len(means) else None
+        shape = self.model[index].shape
+        if mean is None or mean.shape != shape or mean.dtype != np.float64:
+            raise UnverifiedSum
+        result = unwrap_sum(mean, self._list_terms(index), self.plan, window)
+        if result is Failure.OVERFLOW and window != self.ranges.full_width:
+            return None
+        if isinstance(result, Failure):
+            raise UnverifiedSum
+        return result
+
+    def _fetch_omitted_bits(
+        self, indices: Collection[int], calls: Calls, proxies: Mapping[int, Any]
+    ) -> str | None:
+        """Send the second request; return what has gone wrong, if a client fails."""
+        assert self.plan is not None
+        run = calls.run
+        request = replace(
+            REQUEST_TEMPLATE,
+            purpose=HELLO,
+            run_id=run.state.feedback_state.run_id,
+            asks_omitted_bits=True,
+        )
+        config = {
+            REQUEST_KEY: request.pack(),
+            OMITTED_BITS_KEY: pack_omitted(self.plan.seed, dict.fromkeys(indices, b"")),
+        }
+        asked = {
+            n: proxies.get(n) for n, c in self.contributions.items() if c.checksums
+        }
+        seconds = min(self.timeout or run.settings.node_timeout, TIMEOUT_MAX)
+        answers = ask_for_properties(asked, dict.fromkeys(asked, config), seconds)
+        failure = None
+        for node in asked:
+            client = run.state.registry.client_key(node)
+            answer = answers.pop(node, f"no answer within {seconds:g} s")
+            try:
+                omitted = self._read_answer(answer, indices)
+            except WireError as error:
+                failure = f"{client}: {error!s:.500}"
+                omitted = {}
+            self.contributions[node].omitted = omitted
+            self._count_answer(calls, client, omitted)
+        return failure
+
+    def _read_answer(
+        self, answer: Mapping[str, Any] | str, indices: Collection[int]
+    ) -> dict[int, bytes]:
+        """Return a client's omitted bits; raise `WireError` if any are missing."""
+        assert self.plan is not None
+        if isinstance(answer, str):
+            raise WireError(answer)
+        if REFUSAL_KEY in answer:
+            raise WireError(repr(answer[REFUSAL_KEY]))
+        omitted = unpack_omitted(answer.get(OMITTED_BITS_KEY), self.plan.seed)
+        for index in indices:
+            window = self.plan.windows[index]
+            assert window is not None
+            bits = self.plan.count_omitted_bits(window)
+            expected = count_packed_bytes(self.model[index].size, bits)
+            if (found := len(omitted.get(index, b""))) != expected:
+                msg = f"expected {expected} bytes for array {index}, found {found}"
+                raise WireError(msg)
+        return {index: omitted[index] for index in indices}
+
+    def _count_answer(
+        self, calls: Calls, client: str, omitted: Mapping[int, bytes]
+    ) -> None:
+        """Count a second request and its answer, neither of which Flower would send."""
+        costs = [
+            ArrayCost(
+                self.names[i], Mode.EXACT, Reason.SECURE, len(data), 0
+            ).with_reason(Cause.SECURE_OMITTED_BITS)
+            for i, data in omitted.items()
+        ]
+        size = sum(cost.size_bytes for cost in costs)
+        with calls.run.lock:
+            ledger = calls.run.state.ledger
+            ledger.add_envelopes(REGISTRATION)
+            ledger.add(Entry(calls.round, client, "up", "evaluate", size, 0, size))
+            ledger.add_arrays("up", costs)
+
+
+def _is_weights(sent: NDArray[Any], mean: NDArray[Any]) -> bool:
+    """Return whether an array can have a window; Flower treats scalars differently."""
+    return sent.ndim > 0 and sent.size > 0 and mean.dtype.kind == "f"

@@ -32,6 +32,7 @@ from fl_lowrank.flower.internals import (
     ClientAppCallable,
     ErrorCode,
     is_deployed,
+    is_secure_aggregation,
     log,
     running_mods,
 )
@@ -164,7 +165,9 @@ class RequestMod(ABC):
         trains = message.metadata.message_type.startswith(MessageType.TRAIN)
         lacks_request = trains and not has_request and _has_weights(message)
         if lacks_request and not _may_be_warm_up(message, context):
-            log_once(context, WARNING, self._no_request_warning)
+            # A wrapped server leaves some secure aggregations alone, and warns itself.
+            level = INFO if is_secure_aggregation(message.content) else WARNING
+            log_once(context, level, self._no_request_warning)
         return call_next(message, context)
 
     @property

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from flwr.app import Context, Message
+from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from ..errors import log
@@ -50,6 +50,7 @@ __all__ = [
     "calling_frames",
     "is_deployed",
     "is_http_grid_method",
+    "is_secure_aggregation",
     "is_undelivered",
     "log",
     "make_message",
@@ -146,6 +147,11 @@ _NO_DELIVERY_WAIT = (
     "An asynchronous run can end while a SuperNode is still receiving a message; "
     "restart that SuperNode before the next run"
 )
+
+
+def is_secure_aggregation(content: RecordDict) -> bool:
+    """Return whether a message belongs to a secure aggregation, of any Flower."""
+    return any(key.startswith("secagg") for key in content)
 
 
 def simulated_node_ids(grid: object) -> list[int]:

@@ -43,15 +43,10 @@ PLAN_KEY = "fl-lowrank-windows"
 OMITTED_BITS_KEY = "fl-lowrank-omitted-bits"
 
 _PLAN_MAGIC, _REPLY_MAGIC, _OMITTED_MAGIC = b"FP", b"FW", b"FO"
-_PLAN = struct.Struct("<QdQBdI")
+_PLAN = struct.Struct("<QddQBdI")
 _SEED = struct.Struct("<Q")
 _MAX_DIMENSIONS = 32
 _MAX_LENGTH = 1 << 40
-
-
-def is_secure(content: RecordDict) -> bool:
-    """Return whether a message belongs to a secure aggregation, of any Flower."""
-    return any(key.startswith("secagg") for key in content)
 
 
 def find_masked_tensors(content: RecordDict) -> list[bytes] | None:
@@ -77,16 +72,17 @@ def pack_plan(plan: Plan) -> bytes:
     r = plan.ranges
     head = r.clipping, r.levels, r.modulus_bits, r.max_weight, r.num_clients
     windows = (bytes(window or (0, 0)) for window in plan.windows)
-    return seal(_PLAN.pack(plan.seed, *head), *windows, magic=_PLAN_MAGIC)
+    return seal(_PLAN.pack(plan.seed, plan.dither, *head), *windows, magic=_PLAN_MAGIC)
 
 
 def unpack_plan(data: object) -> Plan:
     """Parse a plan; raise `WireError` if it is malformed."""
     reader = open_sealed(data if isinstance(data, bytes) else b"", _PLAN_MAGIC)
-    seed, *fields = _PLAN.unpack(reader.take(_PLAN.size))
+    seed, dither, *fields = _PLAN.unpack(reader.take(_PLAN.size))
     ranges = Ranges(*fields)
-    if not ranges.is_valid:
-        raise WireError(f"plan: expected the ranges of a secure sum, found {ranges}")
+    if not (ranges.is_valid and 0.0 <= dither < 1.0):
+        msg = f"plan: expected valid ranges and dither, found {ranges} and {dither}"
+        raise WireError(msg)
     windows = list[Window | None]()
     while reader.left:
         window = Window(*reader.take(2))
@@ -94,7 +90,7 @@ def unpack_plan(data: object) -> Plan:
             msg = f"plan: expected a window within {ranges.full_width}, found {window}"
             raise WireError(msg)
         windows.append(window if window.bits else None)
-    return Plan(ranges, seed, tuple(windows))
+    return Plan(ranges, seed, tuple(windows), dither)
 
 
 def _select_window(

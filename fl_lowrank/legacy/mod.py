@@ -29,6 +29,7 @@ from ..flower.internals import (
     ClientAppCallable,
     Mod,
     calling_frames,
+    is_secure_aggregation,
     log,
     make_message,
     owner_of,
@@ -147,7 +148,7 @@ def _serve_request(
     except WireError as error:
         log(WARNING, "CompressionMod: %s", error)
         return _reject(task, message, str(error))
-    is_masked = task == "fit" and masked.is_secure(original)
+    is_masked = task == "fit" and is_secure_aggregation(original)
     results: list[Message] = []
 
     def call_app(restored: Message, context: Context) -> Message:

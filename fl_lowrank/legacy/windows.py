@@ -16,7 +16,6 @@ they give the same bits on every platform.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -119,15 +118,18 @@ class Ranges:
         """Return the integer that stands for a client's weight in the sum."""
         return round(num_examples / self.max_weight * self.levels)
 
-    def quantize(self, values: NDArray[Any], weight: int) -> NDArray[np.int64]:
-        """Return what a client makes of flat values, but rounded to the nearest."""
+    def quantize(
+        self, values: NDArray[Any], weight: int, dither: float
+    ) -> NDArray[np.int64]:
+        """Return what a client makes of flat values, with a known dither from [0, 1)."""
         with np.errstate(all="ignore"):
             x = np.multiply(values, weight / self.levels, dtype=np.float64)
         if not (x.min() >= -self.clipping and x.max() <= self.clipping):
             x = np.fmax(np.fmin(x, self.clipping), -self.clipping)  # also replaces NaN
         x += self.clipping
         x *= self.levels / (2.0 * self.clipping)
-        return np.rint(x, out=x).astype(np.int64)
+        x += dither
+        return x.astype(np.int64)
 
     def compute_mean(
         self, sums: NDArray[Any], count: int, weight: int
@@ -151,7 +153,7 @@ class Ranges:
 
 @dataclass(frozen=True)
 class Plan:
-    """What all clients of a round are asked to send.
+    """What a client is asked to send; in one round, only the dither differs.
 
     Attributes
     ----------
@@ -162,11 +164,15 @@ class Plan:
     windows : tuple
         The window of each array that was sent; None if its masked integers are only
         *packed*, with nothing subtracted or dropped.
+    dither : float
+        Both ends add it to their copies of the model before they round down. The errors
+        of a compressed copy then average out over clients and rounds, as Flower's do.
     """
 
     ranges: Ranges
     seed: int
     windows: tuple[Window | None, ...]
+    dither: float = 0.5
 
     @cached_property
     def _factors(self) -> Integers:
@@ -271,7 +277,8 @@ def cut_differences(
     checksums, windows, omitted = [], [], []
     for chunk in list_chunks(masked.size):
         difference = masked[chunk].astype(ranges.word)
-        difference -= ranges.quantize(received[chunk], weight).astype(ranges.word)
+        model = ranges.quantize(received[chunk], weight, plan.dither)
+        difference -= model.astype(ranges.word)
         high = difference - _keep_low_bits(difference, window.top)
         checksums.append(plan.compute_checksums(high).astype(ranges.word).tobytes())
         windows.append(pack_bits(difference >> window.shift, window.bits))
@@ -289,8 +296,8 @@ class Term(NamedTuple):
 
     Attributes
     ----------
-    weight : int
-        See `Ranges.quantize_weight`.
+    weight, dither
+        See `Ranges.quantize_weight` and `Plan`.
     sent : ndarray
         The flat array that the client was sent, before compression.
     checksums : bytes, optional
@@ -300,6 +307,7 @@ class Term(NamedTuple):
     """
 
     weight: int
+    dither: float
     sent: NDArray[Any]
     checksums: Bytes | None = None
     omitted: Bytes | None = None
@@ -416,11 +424,9 @@ def unwrap_sum(
 
 def _sum_models(terms: Sequence[Term], chunk: slice, ranges: Ranges) -> Integers:
     """Return the sum of a chunk of the quantized arrays that clients were sent."""
-    arrays = {id(term.sent): term.sent for term in terms}
     total = np.zeros(chunk.stop - chunk.start, np.int64)
-    for (key, weight), count in Counter((id(t.sent), t.weight) for t in terms).items():
-        quantized = ranges.quantize(arrays[key][chunk], weight)
-        total += quantized if count == 1 else count * quantized
+    for term in terms:
+        total += ranges.quantize(term.sent[chunk], term.weight, term.dither)
     return total
 
 

@@ -12,6 +12,7 @@ import secrets
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from logging import INFO, WARNING
 from typing import Any
 
@@ -201,9 +202,11 @@ class SecureAggregation:
         """Mark a call as masked, and give it the round's plan if it has a request."""
         call.is_masked = True
         if call.has_request:
-            assert self._round is not None
-            assert self._round.plan is not None
-            packed = masked.pack_plan(self._round.plan)
+            round_ = self._round
+            assert round_ is not None
+            assert round_.plan is not None
+            dither = round_.dithers[call.node] = secrets.randbits(16) / 2**16
+            packed = masked.pack_plan(replace(round_.plan, dither=dither))
             call.records = {masked.PLAN_KEY: ConfigRecord({masked.PLAN_KEY: packed})}
             size = len(packed) + 2 * len(masked.PLAN_KEY)
             self.calls.run.state.ledger.add_envelopes(Counter(down=size))
@@ -238,7 +241,8 @@ class SecureAggregation:
             record[masked.MASKED_KEY] = [array.tensor for array in arrays]
             call.masked = call.masked._replace(costs=_list_costs(arrays[1:], round_))
         checksums = {i: a.checksums for i, a in enumerate(arrays, -1) if a.checksums}
-        round_.contributions[call.node] = Contribution(weight, sent, checksums)
+        dither = round_.dithers.get(call.node, round_.plan.dither)
+        round_.contributions[call.node] = Contribution(weight, dither, sent, checksums)
         return None
 
     def _read_sent_arrays(self, call: Call, round_: SecureRound) -> list[Any]:
@@ -278,9 +282,9 @@ class SecureAggregation:
         is_measured = is_measured and round_.ranges.allows_differences
         if not fits or not (is_measured or round_.has_differences):
             return True
-        self._needs_full_width = False
         try:
             self._last = round_.restore(fits, self.calls, proxies)
+            self._needs_full_width = round_.lacks_bits
         except MissingBits as error:
             self._needs_full_width = True
             log(WARNING, _MISSING_BITS, self.calls.round, error)

@@ -63,6 +63,7 @@ class Contribution:
     """
 
     weight: int
+    dither: float
     sent: Sequence[NDArray[Any]]
     checksums: Mapping[int, bytes]
     omitted: Mapping[int, bytes] = field(default_factory=dict)
@@ -86,10 +87,14 @@ class SecureRound:
         The target of the windows; None if all have the full width.
     sent : dict
         Each model that was sent, with its arrays, by the model's identity.
+    dithers : dict
+        The dither of each node's plan.
     contributions : dict
         The usable replies, by node ID.
     unmasked : set of int
         The nodes whose replies the workflow has summed.
+    lacks_bits : bool
+        Whether a client has failed to answer a second request.
     """
 
     ranges: Ranges
@@ -101,8 +106,10 @@ class SecureRound:
     sent: dict[int, tuple[ArrayRecord, list[NDArray[Any]]]] = field(
         default_factory=dict
     )
+    dithers: dict[int, float] = field(default_factory=dict)
     contributions: dict[int, Contribution] = field(default_factory=dict)
     unmasked: set[int] = field(default_factory=set)
+    lacks_bits: bool = False
 
     @property
     def has_differences(self) -> bool:
@@ -163,7 +170,11 @@ class SecureRound:
         flat = {id(c.sent): c.sent[index].reshape(-1) for c in contributions}
         return [
             Term(
-                c.weight, flat[id(c.sent)], c.checksums.get(index), c.omitted.get(index)
+                c.weight,
+                c.dither,
+                flat[id(c.sent)],
+                c.checksums.get(index),
+                c.omitted.get(index),
             )
             for c in contributions
         ]
@@ -187,6 +198,7 @@ class SecureRound:
             return unwrapped
         log(INFO, _FETCHING, len(wanted))
         if (error := self._fetch_omitted_bits(wanted, calls, proxies)) is not None:
+            self.lacks_bits = True
             if len(unwrapped) < len(found):
                 raise MissingBits(error)
             return unwrapped  # these sums are right, only coarser than intended

@@ -12,7 +12,12 @@ from typing import Any, NamedTuple
 from flwr.app import Error, Message, RecordDict
 from flwr.compat.common import recorddict_compat as records
 
-from fl_lowrank.flower.internals import ErrorCode, log, make_message
+from fl_lowrank.flower.internals import (
+    ErrorCode,
+    is_secure_aggregation,
+    log,
+    make_message,
+)
 from fl_lowrank.legacy import masked
 
 from ..messaging.matching import (
@@ -242,7 +247,7 @@ def _open(
 ) -> tuple[Message, Call | None]:
     """Return the message to send, and its call if it has one."""
     metadata = message.metadata
-    if is_masked := masked.is_secure(message.content):
+    if is_masked := is_secure_aggregation(message.content):
         if not transport.is_in_round:
             return message, None
         transport.secure.read_stage(message, timeout, can_restore=waits)
@@ -320,7 +325,7 @@ def _close_masked(
 
 
 def _holds_keys(reply: Message) -> bool:
-    return reply.has_content() and masked.is_secure(reply.content)
+    return reply.has_content() and is_secure_aggregation(reply.content)
 
 
 def _find_task(message: Message) -> _Task | None:

@@ -9,10 +9,10 @@ from contextlib import ExitStack
 import numpy as np
 import pytest
 from flwr.app import Context
-from flwr.client.mod import fixedclipping_mod, secaggplus_mod
+from flwr.client.mod import fixedclipping_mod
 from flwr.clientapp import ClientApp
 from flwr.server.strategy import DifferentialPrivacyClientSideFixedClipping
-from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.server.workflow import DefaultWorkflow
 from flwr.server.workflow.default_workflows import default_fit_workflow
 
 from fl_lowrank.clients import CompressionMod
@@ -142,14 +142,6 @@ def test_a_compressed_grid_points_legacy_apps_to_compressed():
     inner = Compressed(fedavg(), None)
     with pytest.raises(SettingError, match=r"strategy = Compressed\(strategy\)"):
         run_server_app(inner, APPS["mod"], workflow=workflow)
-
-
-def test_secure_aggregation_is_rejected_at_once():
-    app = ClientApp(programs.plain_client_fn, [secaggplus_mod])
-    workflow = DefaultWorkflow(SecAggPlusWorkflow(3, 2))
-    with pytest.raises(SettingError, match=r"SecAgg\+ are not supported"):
-        run_server_app(strategy := Compressed(fedavg()), app, workflow=workflow)
-    assert not strategy.ledger.entries
 
 
 @pytest.fixture

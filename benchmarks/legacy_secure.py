@@ -16,7 +16,6 @@ import logging
 import multiprocessing
 import os
 import sys
-import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from statistics import fmean
@@ -160,7 +159,7 @@ def compare_accuracy(seeds: range) -> bool:
         total = plain[:, 1:].sum() / ours[:, 1:].sum()
         cells = [name, f"{plain[:, 0].mean():.2f}%"]
         cells += (f"{fmean(x):+.2f} ± {compute_standard_error(x):.2f}" for x in gaps)
-        cells += (f"{ratio:.1f}×" for ratio in (up, down, total))
+        cells += (f"{ratio:.1f}x" for ratio in (up, down, total))
         print(f"| {' | '.join(cells)} |", flush=True)
         meets_goal = meets_goal and total >= MIN_RATIO and fmean(gaps[1]) >= -MAX_LOSS
     return meets_goal
@@ -184,11 +183,12 @@ def _answer(settings: Settings, message: Message, context: Context) -> Any:
 
 
 def _read_usage() -> tuple[float, int]:
-    return time.process_time(), measure_peak_bytes()
+    # Without system time, whose page faults would favor compression.
+    return os.times().user, measure_peak_bytes()
 
 
 def measure_cost(settings: Settings, num_weights: int, num_rounds: int) -> list[float]:
-    """Return the CPU seconds and the growth of RAM, of the server and of the clients."""
+    """Return the CPU seconds and the growth of RAM of the server, then the clients."""
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(1, spawn, initializer=_prepare_process) as clients:
 
@@ -215,9 +215,6 @@ def measure_cost(settings: Settings, num_weights: int, num_rounds: int) -> list[
 
 def compare_cost(num_weights: int, num_rounds: int) -> None:
     """Print one row for each variant, which runs in new processes."""
-    # Large blocks go back to the system at once, so the peak is that of live data.
-    os.environ["MALLOC_MMAP_THRESHOLD_"] = str(1 << 20)
-    os.environ["MALLOC_TRIM_THRESHOLD_"] = str(1 << 23)
     print(
         "| | Server CPU | Server RAM | Client CPU | Client RAM |\n"
         "|---|---:|---:|---:|---:|"
@@ -249,7 +246,7 @@ def main() -> int:
     add("--seeds", type=int, default=5, help="number of seeds")
     add("--first-seed", type=int, default=100, help="tune on the seeds below 100")
     add("--weights", type=int, default=10_000_000, help="of the model for `cost`")
-    add("--rounds", type=int, default=4, help="of the runs for `cost`")
+    add("--rounds", type=int, default=3, help="of the runs for `cost`")
     arguments = parser.parse_args()
     _prepare_process()
     if arguments.benchmark == "cost":

@@ -121,7 +121,7 @@ class Ranges:
     def quantize(
         self, values: NDArray[Any], weight: int, dither: float
     ) -> NDArray[np.int64]:
-        """Return what a client makes of flat values, with a known dither from [0, 1)."""
+        """Return what a client makes of flat values, but with a known dither."""
         with np.errstate(all="ignore"):
             x = np.multiply(values, weight / self.levels, dtype=np.float64)
         if not (x.min() >= -self.clipping and x.max() <= self.clipping):

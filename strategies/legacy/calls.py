@@ -162,6 +162,10 @@ class Calls:
             self._last_read = parameters, model
         return self._last_read[1]
 
+    def forget_model(self) -> None:
+        """Free the last model that was read, which may be a copy in other dtypes."""
+        self._last_read = Parameters([], ""), ArrayRecord()
+
     def note_global_model(self, parameters: Any) -> None:
         """Note the global model, which the app may now send in calls of its own."""
         model = copy_parameters(parameters)

@@ -294,7 +294,10 @@ class SecureAggregation:
             log(WARNING, _UNVERIFIED, self.calls.round)
             return False
         with self.calls.run.lock:
-            self.calls.run.state.recovery.record_success(None, round_.names)
+            self.calls.forget_model()  # the aggregation is the server's peak of RAM
+            self.calls.run.state.recovery.record_success(
+                self.calls.round, None, round_.names
+            )
         return True
 
     def record_global_model(self, parameters: Any) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import ArrayRecord
-from flwr.common import FitRes, Parameters
+from flwr.common import FitRes
 from numpy.typing import NDArray
 
 from fl_lowrank.errors import WireError
@@ -159,9 +159,8 @@ class SecureRound:
                 continue
             sizes[index] = sent.shape, size
         if self.has_differences:
-            restored = Parameters(unmasked.tensors, unmasked.tensor_type)
-            for result in results:
-                result.parameters = restored
+            for result in results:  # in place, which frees the workflow's own copy
+                result.parameters.tensors = unmasked.tensors
         step = 2.0 * self.ranges.clipping / weight
         return LastSum(sizes, self.ranges.num_clients, step, len(nodes) * step)
 

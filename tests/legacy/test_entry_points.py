@@ -23,6 +23,7 @@ from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from tests.deployment.federation import Federation
 from tests.deployment.node import wait_for
 from tests.support import legacy_programs as programs
+from tests.support import legacy_secure
 from tests.support.legacy_entry_points import ROOT, run_server_app, started
 from tests.support.legacy_runs import (
     NUM_CLIENTS,
@@ -224,13 +225,13 @@ def test_start_simulation_on_ray(tmp_path):
     check_report(path, "RayActorClientProxy", 4)
 
 
-def make_app(folder, **fields):
+def make_app(folder, module=programs, **fields):
     """Write an app for ``flwr run``; return its folder and the path of its report."""
     app, path = folder / "app", folder / "report.json"
     app.mkdir()
     (app / "pyproject.toml").write_text(PROJECT.format(path=path.as_posix(), **fields))
     names = "server_app", fields["client_app"]
-    lines = [f"import {programs.__name__} as p", *(f"{n} = p.{n}" for n in names)]
+    lines = [f"import {module.__name__} as p", *(f"{n} = p.{n}" for n in names)]
     (app / "components.py").write_text("\n".join(lines))
     return str(app), path
 
@@ -261,3 +262,35 @@ def test_flwr_run_in_deployment(tmp_path):
     assert path.exists(), federation.read_log()
     check_report(path, "GridClientProxy", 2, num_clients=2)
     assert all(any(node.state_folder.rglob("*.full")) for node in federation.nodes)
+
+
+@pytest.mark.slow(minutes=2)
+@pytest.mark.timeout(1800)
+@pytest.mark.usefixtures("importable_tests")
+def test_a_secure_sum_overflows_in_a_deployment(tmp_path):
+    fields = {"client_app": "client_app", "num_clients": 3, "num_rounds": 3}
+    app, path = make_app(tmp_path, legacy_secure, **fields)
+    with Federation(tmp_path, 3) as federation:
+        federation.start_nodes()
+        arguments = "run", app, CONNECTION, "--stream"
+        federation.link.start_flwr(*arguments, log_path=federation.log_path).wait()
+    assert path.exists(), federation.read_log()
+    report = json.loads(path.read_text())
+    _, second, third = report["rounds"]
+    assert second["bytes_up"] < second["bytes_up_dense"] / 6
+    assert third["bytes_up_evaluate"] > second["bytes_up_evaluate"] == 0
+    assert report["error"] < 1e-4
+
+
+@pytest.mark.slow(minutes=2)
+@pytest.mark.timeout(1800)
+@pytest.mark.usefixtures("importable_tests")
+def test_the_example_of_secure_aggregation_runs_on_ray(tmp_path):
+    app = str(ROOT / "examples" / "secure-aggregation")
+    log, size = tmp_path / "run.txt", "num-supernodes=5 client-resources-num-cpus=1"
+    with LocalSuperLink(tmp_path / "superlink.txt") as link:
+        arguments = "run", app, CONNECTION, "--stream", "--federation-config", size
+        link.start_flwr(*arguments, log_path=log).wait()
+    text = log.read_text("utf-8")
+    assert float(re.findall(r"'accuracy': ([\d.]+)", text)[-1]) > 0.8, text
+    assert float(re.findall(r"compression ratio ([\d.]+)x", text)[-1]) > 6, text

@@ -205,7 +205,10 @@ def test_values_that_are_not_finite_are_quantized_to_the_limits():
 
 @pytest.mark.parametrize(
     ("ranges", "digest"),
-    [(DEFAULT, "DIGEST1"), (Ranges(0.3, 100_001, 44, 7.0, 3), "DIGEST2")],
+    [
+        (DEFAULT, "c2d75fdcbf3f2b73"),
+        (Ranges(0.3, 100_001, 44, 7.0, 3), "cd956a4479a975b4"),
+    ],
 )
 def test_every_platform_computes_the_same_bytes(ranges, digest):
     raw = np.random.PCG64(1).random_raw((3, CHUNK + 77))

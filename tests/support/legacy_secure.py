@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 from flwr.app import Context, RecordDict
@@ -13,6 +15,7 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import LegacyContext, ServerConfig
 from flwr.server.strategy import FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.serverapp import ServerApp
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.legacy import masked
@@ -160,3 +163,26 @@ def federate(
 def federate_plainly(work=None, num_rounds=3, **options):
     plain = {"mods": [secaggplus_mod], "wrap": lambda inner: inner}
     return federate(work, num_rounds, **plain | options)
+
+
+client_app = ClientApp(
+    lambda context: Client(context.node_config["partition-id"], jump_in(3)).to_client(),
+    [CompressionMod(), secaggplus_mod],
+)
+server_app = ServerApp()
+
+
+@server_app.main()
+def _serve(grid, context):
+    """Run ``client_app``, whose third round overflows, and write a report."""
+    inner, config = Recording(create_model()), context.run_config
+    outcome = Outcome(inner, Compressed(inner, seed=0), grid, {})
+    legacy = LegacyContext(
+        context, ServerConfig(config["num-rounds"]), outcome.strategy
+    )
+    DefaultWorkflow(SecAggPlusWorkflow(3, 2))(grid, legacy)
+    report = {
+        "rounds": outcome.strategy.ledger.rounds(),
+        "error": outcome.measure_error(3, 2.0),
+    }
+    Path(config["path"]).write_text(json.dumps(report))

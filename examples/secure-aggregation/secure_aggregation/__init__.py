@@ -1,0 +1,1 @@
+"""A Flower app with secure aggregation and compressed messages."""

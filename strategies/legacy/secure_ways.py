@@ -26,7 +26,7 @@ from fl_lowrank.plan.small_arrays import is_small
 from fl_lowrank.sampling import Arrays
 
 from ..messaging.run_state import RunState
-from ..running.settings import Settings
+from ..settings import Settings
 
 #: The last sum of a smaller array says too little about the next one.
 _MIN_WINDOWED_SIZE = 1024
@@ -82,7 +82,7 @@ def select_width(settings: Settings) -> Width:
     assert uplink is not None
     compressors = (c for codec in uplink.codecs for c in codec.compressors)
     is_rounded = all(isinstance(compressor, F16) for compressor in compressors)
-    is_auto = uplink.is_default or settings.auto_uplink
+    is_auto = settings.auto_uplink
     feedback = settings.feedback
     methods = (
         dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
@@ -111,7 +111,7 @@ def select_target(state: RunState) -> float:
     """Return the NMSE of a window, relative to the last sum."""
     if state.precision.has_variates:
         return _VARIATES_NMSE
-    return 0.01
+    return state.uplink.preset.protections.window_nmse
 
 
 def is_too_coarse(size: SumSize, nmse: float) -> bool:

@@ -195,7 +195,7 @@ def test_each_client_rounds_its_model_with_a_dither_of_its_own():
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(("preset", "target"), [("compact", 0.1)])
+@pytest.mark.parametrize(("preset", "target"), [("compact", 0.1), ("precise", 0.001)])
 def test_a_preset_sets_the_target(preset, target):
     assert (
         target / 4.4 < federate(num_rounds=2, preset=preset).measure_error(2) < target
@@ -600,6 +600,7 @@ def test_a_flower_with_other_messages_passes_untouched(key, monkeypatch, caplog)
     ("settings", "words"),
     [
         ({"uplink": "topk(fraction=0.1)"}, r'uplink="auto", "identity\(\)" or None'),
+        ({"uplink": "0: f16(); *: auto"}, "Choose the precision with preset="),
         ({"feedback": "ef21"}, 'feedback="ef" or "plain"'),
         ({"personal": 1}, "no personal="),
     ],

@@ -31,7 +31,7 @@ from fl_lowrank.plan.findings import identify_arrays
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.protocol_versions import WINDOWS
 
-from ..ledger import Direction
+from ..ledger import Direction, Purpose
 from ..messaging.compressed_downlink import CompressedDownlink
 from ..reporting.envelopes import estimate_envelopes
 from ..reporting.value_sizes import measure_content
@@ -260,19 +260,18 @@ class SecureAggregation:
 
     # The end of a round
 
-    def end_halted_round(self) -> None:
-        """End a round that the workflow has halted, and so has never aggregated."""
-        if self._take_round() is not None:
+    def end_calls(self, next_purpose: Purpose) -> None:
+        """End the calls of a round that was not aggregated, as after a halt."""
+        if self._round is not None:
+            self.calls.run.outbox.exact_cause = None
             self.calls.end_round()
-
-    def _take_round(self) -> SecureRound | None:
-        round_, self._round = self._round, None
-        self.calls.run.outbox.exact_cause = None
-        return round_
+        if next_purpose == "train":  # after an evaluation, its sum could still arrive
+            self._round = None
 
     def restore_sum(self, results: Any, proxies: Mapping[int, Any]) -> bool:
         """Give the results the true mean; return False if the round has none."""
-        round_ = self._take_round()
+        round_, self._round = self._round, None
+        self.calls.run.outbox.exact_cause = None
         fits = _list_fit_results(results)
         if round_ is None or round_.plan is None:
             if not self.calls.has_trained and _share_parameters(fits):

@@ -241,7 +241,7 @@ class LegacyStrategy(Strategy):
         is_first = self._transport is None
         transport = self._enter(manager)
         calls = transport.calls
-        transport.secure.end_halted_round()
+        transport.secure.end_calls(purpose)
         if (
             transport.rounds_before  # the app calls Server.fit in a loop of its own
             or not self._samples_freely()

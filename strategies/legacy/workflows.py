@@ -18,7 +18,7 @@ from fl_lowrank.flower.internals import (
     log,
     make_message,
 )
-from fl_lowrank.legacy import masked
+from fl_lowrank.legacy import masked, wire
 
 from ..messaging.matching import (
     error_reply,
@@ -282,8 +282,7 @@ def _receive(
         reply, task, result, failure = arrival
         pushed = transport.pushed.pop(arrival.request_id, None)
         if pushed is None or task is None:
-            # Without its call, a compressed result cannot be decoded.
-            if reply.has_error() or not _holds_compressed_result(reply):
+            if reply.has_error() or not _needs_its_call(transport, reply):
                 kept.append((reply, None))
                 if transport.is_in_round and _holds_keys(reply):
                     transport.secure.count_keys(reply.content, "up")
@@ -332,8 +331,13 @@ def _find_task(message: Message) -> _Task | None:
     return next((t for t in _TASKS if f"{t.name}ins.config" in message.content), None)
 
 
-def _holds_compressed_result(reply: Message) -> bool:
-    if masked.holds_frame(reply.content):
+def _needs_its_call(transport: Transport, reply: Message) -> bool:
+    """Return whether a reply is compressed, or would break a secure aggregation."""
+    status = reply.content.config_records.get("fitres.status", {})
+    is_refused = str(status.get("message")).startswith(wire.REJECTED)
+    if masked.holds_frame(reply.content) or (
+        is_refused and transport.secure.compresses
+    ):
         return True
     return "fitres.parameters" in reply.content and is_compressed(reply)
 

@@ -24,6 +24,7 @@ from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
 from fl_lowrank.protocol_versions import WINDOWS
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import Fault, Faults
 from fl_lowrank.wire.framing import seal
 from tests.support.legacy_secure import (
     NUM_CLIENTS,
@@ -391,6 +392,31 @@ def test_a_halted_round_keeps_the_model(halted):
     assert halted not in ours.inner.means
     assert ours.list_ways(halted + 1)[0] == ("packed" if halted == 1 else "window")
     assert ours.measure_error(halted + 1) < 0.011
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("kind", ["request", "reply"])
+def test_a_masked_message_that_arrives_twice_counts_once(kind):
+    class Repeating(Faults):
+        is_due = False
+
+        def at(self, exchange, node, attempt):
+            is_hit = self.is_due and node == 1
+            return Fault(**{kind: (0, 0)}) if is_hit else Fault()
+
+    class Workflow(SecAggPlusWorkflow):
+        def collect_masked_vectors_stage(self, grid, context, state):
+            faults.is_due = bool(inner.means)
+            is_done = super().collect_masked_vectors_stage(grid, context, state)
+            faults.is_due = False
+            return is_done
+
+    faults, inner = Repeating(), Recording(create_model())
+    ours = federate(
+        inner=inner, workflow=Workflow(3, 2), grid_options={"faults": faults}
+    )
+    assert list(inner.means) == [1, 2, 3]
+    assert max(ours.measure_error(round_) for round_ in (2, 3)) < 0.011
 
 
 def test_clients_that_cannot_train_a_compressed_model_get_the_exact_one():

@@ -17,7 +17,7 @@ from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import RecordDict
+from flwr.app import ConfigRecord, RecordDict
 from numpy.lib import format as npy
 from numpy.typing import NDArray
 
@@ -49,9 +49,14 @@ _MAX_DIMENSIONS = 32
 _MAX_LENGTH = 1 << 40
 
 
+def get_stage_record(content: RecordDict) -> Mapping[str, Any]:
+    """Return Flower's record in a message; empty if there is none."""
+    return content.config_records.get(STAGE_RECORD, ConfigRecord())
+
+
 def find_masked_tensors(content: RecordDict) -> list[bytes] | None:
     """Return what a reply has in the place of masked arrays; None if it has nothing."""
-    tensors: Any = content.config_records.get(STAGE_RECORD, {}).get(MASKED_KEY)
+    tensors: Any = get_stage_record(content).get(MASKED_KEY)
     is_list = isinstance(tensors, list) and all(isinstance(t, bytes) for t in tensors)
     return tensors if is_list else None
 

@@ -26,6 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 Integers: TypeAlias = NDArray[np.integer[Any]]
+Floats: TypeAlias = NDArray[np.float64]
 Bytes: TypeAlias = bytes | memoryview
 
 #: Entries that are packed together, and share their checksums. Part of the format.
@@ -123,7 +124,7 @@ class Ranges:
     ) -> NDArray[np.int64]:
         """Return what a client makes of flat values, but with a known dither."""
         with np.errstate(all="ignore"):
-            x = np.multiply(values, weight / self.levels, dtype=np.float64)
+            x: Floats = np.multiply(values, weight / self.levels, dtype=np.float64)
         if not (x.min() >= -self.clipping and x.max() <= self.clipping):
             x = np.fmax(np.fmin(x, self.clipping), -self.clipping)  # also replaces NaN
         x += self.clipping
@@ -131,11 +132,11 @@ class Ranges:
         x += dither
         return x.astype(np.int64)
 
-    def compute_mean(
-        self, sums: NDArray[Any], count: int, weight: int
-    ) -> NDArray[np.float64]:
+    def compute_mean(self, sums: NDArray[Any], count: int, weight: int) -> Floats:
         """Return the mean of ``count`` clients with a total weight, as Flower does."""
-        mean = np.multiply(sums, 2.0 * self.clipping / self.levels, dtype=np.float64)
+        mean: Floats = np.multiply(
+            sums, 2.0 * self.clipping / self.levels, dtype=np.float64
+        )
         mean -= self.clipping
         mean -= (count - 1) * self.clipping
         mean *= self.levels / weight
@@ -146,9 +147,12 @@ class Ranges:
     ) -> NDArray[np.int64]:
         """Invert `compute_mean`; the result is arbitrary for any other input."""
         with np.errstate(all="ignore"):
-            x = np.multiply(mean, weight / (2.0 * self.clipping), dtype=np.float64)
+            x: Floats = np.multiply(
+                mean, weight / (2.0 * self.clipping), dtype=np.float64
+            )
             x += count * self.levels / 2.0
-            return np.rint(x, out=x).astype(np.int64)
+            np.rint(x, out=x)
+            return x.astype(np.int64)
 
 
 @dataclass(frozen=True)
@@ -233,7 +237,7 @@ def unpack_bits(data: Bytes, size: int, bits: int) -> Iterator[Integers]:
             for plane in packed[num_bytes * count :].reshape(num_planes, -1)[::-1]:
                 rest += rest
                 rest |= np.unpackbits(plane, count=count)
-        values = rest.astype(word)
+        values: NDArray[Any] = rest.astype(word)
         for byte in packed[: num_bytes * count].reshape(num_bytes, count)[::-1]:
             values <<= 8
             values |= byte
@@ -344,7 +348,7 @@ class Failure(Enum):
 class Unwrapped(NamedTuple):
     """The flat mean of the clients' arrays, and the size of their summed updates."""
 
-    mean: NDArray[np.float64]
+    mean: Floats
     size: SumSize
 
 

@@ -41,12 +41,12 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
+from ..incoming.matching import is_compressed
 from ..ledger import Purpose
-from ..messaging.matching import is_compressed
 from ..reporting.envelopes import LEGACY_CALL
 from ..reporting.value_sizes import measure_value
 from ..running.run import Run
-from ..running.settings import DEFAULT_SCALE_KEY
+from ..settings import DEFAULT_SCALE_KEY
 from .inbox import Exchange, LegacyInbox
 from .pending import PendingParameters, release_parameters
 from .shapes import Form, describe_form, find_odd_forms

@@ -24,8 +24,8 @@ from fl_lowrank.legacy import wire
 from fl_lowrank.plan.costs import ArrayCost
 
 from ..aggregation.inbox import Inbox
-from ..aggregation.replies import ParsedReply, ReceivedReply
-from ..messaging.matching import NO_REQUEST, PendingRequest, is_compressed
+from ..incoming.matching import NO_REQUEST, PendingRequest, is_compressed
+from ..incoming.replies import ParsedReply, ReceivedReply
 
 _AVERAGING = "FedAvg", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -124,7 +123,7 @@ class SecureAggregation:
             self._width = ways.select_width(self.calls.run.settings)
             self.calls.has_logged_settings = True
             log(INFO, _FIRST_LINE, _WIDTHS[self._width])
-        record = content.config_records.get(masked.STAGE_RECORD, {})
+        record = masked.get_stage_record(content)
         stage = record.get("stage")
         if stage == _SETUP:
             ranges = _read_ranges(record)
@@ -140,7 +139,7 @@ class SecureAggregation:
 
     def count_keys(self, content: RecordDict, direction: Direction) -> None:
         """Count the keys and shares in a message, which plain Flower sends too."""
-        record = content.config_records.get(masked.STAGE_RECORD, {})
+        record = masked.get_stage_record(content)
         keys = {key: x for key, x in record.items() if key != masked.MASKED_KEY}
         own = RecordDict({masked.STAGE_RECORD: ConfigRecord(keys)})
         size = measure_content(own).total()
@@ -209,7 +208,7 @@ class SecureAggregation:
             packed = masked.pack_plan(replace(round_.plan, dither=dither))
             call.records = {masked.PLAN_KEY: ConfigRecord({masked.PLAN_KEY: packed})}
             size = len(packed) + 2 * len(masked.PLAN_KEY)
-            self.calls.run.state.ledger.add_envelopes(Counter(down=size))
+            self.calls.run.state.ledger.add_envelopes({"down": size})
 
     def restore_reply(
         self, call: Call, reply: RecordDict, result: FitRes
@@ -250,13 +249,13 @@ class SecureAggregation:
 
         For a client that sends no differences, any arrays of the plan's shapes will do.
         """
-        with self.calls.run.lock:
-            model = self.calls.read_model(call.sent)
-        if id(model) not in round_.sent:  # most clients share their model
-            arrays = list(views_of(model).values())
+        key = tuple(map(id, call.sent.tensors))  # most clients share their model
+        if key not in round_.sent:
+            with self.calls.run.lock:
+                arrays = list(views_of(self.calls.read_model(call.sent)).values())
             fits = ways.have_same_shapes(arrays, round_.model)
-            round_.sent[id(model)] = model, arrays if fits else round_.model
-        return round_.sent[id(model)][1]
+            round_.sent[key] = call.sent, arrays if fits else round_.model
+        return round_.sent[key][1]
 
     # The end of a round
 

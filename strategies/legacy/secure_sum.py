@@ -9,8 +9,7 @@ from threading import TIMEOUT_MAX
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord
-from flwr.common import FitRes
+from flwr.common import FitRes, Parameters
 from numpy.typing import NDArray
 
 from fl_lowrank.errors import WireError
@@ -86,7 +85,7 @@ class SecureRound:
     nmse : float, optional
         The target of the windows; None if all have the full width.
     sent : dict
-        Each model that was sent, with its arrays, by the model's identity.
+        Each model that was sent, with its arrays, by the identities of its tensors.
     dithers : dict
         The dither of each node's plan.
     contributions : dict
@@ -103,7 +102,7 @@ class SecureRound:
     names: list[str] = field(default_factory=list)
     model: list[NDArray[Any]] = field(default_factory=list)
     nmse: float | None = None
-    sent: dict[int, tuple[ArrayRecord, list[NDArray[Any]]]] = field(
+    sent: dict[tuple[int, ...], tuple[Parameters, list[NDArray[Any]]]] = field(
         default_factory=dict
     )
     dithers: dict[int, float] = field(default_factory=dict)

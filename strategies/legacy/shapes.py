@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 from flwr.common import Parameters
 
-from ..aggregation.checks import find_minority
+from ..incoming.checks import find_minority
 from ..inner.traits import unwrap_strategies
 from .inbox import read_valid_arrays
 

@@ -17,11 +17,11 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import NUMPY, log
 from fl_lowrank.legacy.arrays import to_tensors
 
+from .. import overrides
 from ..inner.traits import unwrap_strategies
 from ..ledger import Purpose
-from ..running import overrides
 from ..running.run import Run
-from ..running.settings import Settings
+from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
 from .hooks import watch
 from .inbox import is_flower_mean

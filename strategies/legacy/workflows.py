@@ -9,7 +9,7 @@ from functools import partial
 from logging import WARNING
 from typing import Any, NamedTuple
 
-from flwr.app import Error, Message, RecordDict
+from flwr.app import ConfigRecord, Error, Message, RecordDict
 from flwr.compat.common import recorddict_compat as records
 
 from fl_lowrank.flower.internals import (
@@ -20,7 +20,7 @@ from fl_lowrank.flower.internals import (
 )
 from fl_lowrank.legacy import masked, wire
 
-from ..messaging.matching import (
+from ..incoming.matching import (
     error_reply,
     is_compressed,
     renew_message,
@@ -333,7 +333,7 @@ def _find_task(message: Message) -> _Task | None:
 
 def _needs_its_call(transport: Transport, reply: Message) -> bool:
     """Return whether a reply is compressed, or would break a secure aggregation."""
-    status = reply.content.config_records.get("fitres.status", {})
+    status = reply.content.config_records.get("fitres.status", ConfigRecord())
     is_refused = str(status.get("message")).startswith(wire.REJECTED)
     if masked.holds_frame(reply.content) or (
         is_refused and transport.secure.compresses

@@ -19,6 +19,7 @@ from flwr.server.workflow import SecAggPlusWorkflow, SecAggWorkflow
 
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.clients.storage.default import load_from_context
+from fl_lowrank.compare import compare_app
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
@@ -26,6 +27,7 @@ from fl_lowrank.protocol_versions import WINDOWS
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import Fault, Faults
 from fl_lowrank.wire.framing import seal
+from tests.support.examples import FOLDER
 from tests.support.legacy_secure import (
     NUM_CLIENTS,
     ROUNDING,
@@ -50,8 +52,8 @@ def _capture_info(caplog):
     caplog.set_level(logging.INFO, "flwr")
 
 
-def list_warnings(caplog, when="call"):
-    records = (r for r in caplog.get_records(when) if r.levelno >= logging.WARNING)
+def list_warnings(caplog):
+    records = (r for r in caplog.records if r.levelno >= logging.WARNING)
     return [text for r in records if "Compress" in (text := r.getMessage())]
 
 
@@ -167,6 +169,7 @@ def test_returned_deltas_arrive_as_with_plain_flower():
     assert max(ours.measure_error(round_) for round_ in (1, 2, 3)) < EXACT
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("accumulates", [False, True])
 def test_counts_arrive_as_with_plain_flower(accumulates):
     usual = np.random.default_rng(0).poisson(1.5, (50, 100))
@@ -176,7 +179,7 @@ def test_counts_arrive_as_with_plain_flower(accumulates):
         counts = counts + accumulates * arrays[2] / 4
         return [*take_steps()(arrays[:2], client, round_), counts]
 
-    model = create_model(np.zeros(usual.shape))
+    model = create_model(np.zeros_like(usual))
     ours, plain = (run(work, 4, model=model) for run in (federate, federate_plainly))
     assert ours.list_ways(4) == ["window", "full", "full"]
     found, wanted = (outcome.inner.models[4][2] for outcome in (ours, plain))
@@ -210,6 +213,7 @@ def test_control_variates_tighten_the_target():
     assert ours.measure_error(2) < 0.001 + EXACT
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("settings", "way"),
     [
@@ -364,6 +368,7 @@ def test_a_damaged_reply_is_a_dropout(position, caplog):
     assert "counts as a dropout" in warning
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("stage", ["setup", "collect_masked_vectors", "unmask"])
 def test_a_dropout_leaves_the_mean_of_the_others(stage):
     def drop(message, context, app):
@@ -381,6 +386,7 @@ def test_a_dropout_leaves_the_mean_of_the_others(stage):
     assert ours.measure_error(3) < 0.02
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("halted", [1, 3])
 def test_a_halted_round_keeps_the_model(halted):
     def work(arrays, client, round_):
@@ -524,6 +530,7 @@ def mask_training_first(message, context, app):
     return app(message, context)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("mods", "words"),
     [
@@ -599,6 +606,7 @@ class Bypassing(Pushing):
         return cls.pull_messages(self.grid, cls.push_messages(self.grid, messages))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("other", [Pushing, Bypassing])
 def test_another_grid_passes_untouched_with_one_warning(other, caplog):
     def workflow(grid, context):
@@ -636,6 +644,17 @@ def test_settings_that_need_the_updates_are_rejected_at_once(settings, words):
     with pytest.raises(SettingError, match=words):
         federate(prepare=grids.append, **settings)
     assert not grids[0].messages
+
+
+@pytest.mark.slow(minutes=1)
+def test_compare_runs_the_example_with_its_noise_control():
+    app, config = FOLDER / "secure-aggregation", {"num-rounds": 3}
+    comparison = compare_app(app, presets=["default"], num_clients=5, run_config=config)
+    (ours,), (control,) = comparison.runs["default"], comparison.control_runs
+    assert not (ours.error or control.error or ours.warnings or control.warnings)
+    assert "lossless update" in {row["mode"] for row in control.arrays}
+    assert "compressed" not in {row["mode"] for row in control.arrays}
+    assert comparison.effects["default"].ratio > 3
 
 
 # Privacy

@@ -58,7 +58,9 @@ def build_cnn() -> nn.Module:
 
 TASKS = {
     "MLP": Task(),
-    "CNN": Task(model=build_cnn, optimizer=sgd(0.02, 0.9), num_samples=2000),
+    "CNN with BatchNorm": Task(
+        model=build_cnn, optimizer=sgd(0.02, 0.9), num_samples=2000
+    ),
 }
 COST_VARIANTS: dict[str, Settings] = {
     "plain SecAgg+": None,

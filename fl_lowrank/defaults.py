@@ -72,6 +72,8 @@ class Protections(NamedTuple):
         What ``downlink=True`` selects, which is never coarser than `DEFAULT_DOWNLINK`.
     is_strict : bool
         Whether the downlink forgoes every adaptation that could coarsen its step.
+    window_nmse : float
+        The error target of masked updates under secure aggregation.
     """
 
     with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
@@ -85,6 +87,7 @@ class Protections(NamedTuple):
         "waterfill(ratio=0.02, overall=2.0, updates=exponential(0.5, 1.0, rounds=8))"
     )
     is_strict: bool = False
+    window_nmse: float = 0.01
 
 
 class Preset(SpecPair):
@@ -120,6 +123,7 @@ PRESETS = {
         "updates=exponential(1.2, 8.0, rounds=25))",
         absence_nmse=0.1,
         refinement_floor=DEFAULT_UPLINK,
+        window_nmse=0.1,
     ),
     "precise": Preset(
         VARIATES_UPLINK,
@@ -129,6 +133,7 @@ PRESETS = {
         switched_on=VARIATES_DOWNLINK,
         switched_on_with_optimizer=VARIATES_DOWNLINK,
         is_strict=True,
+        window_nmse=0.001,
     ),
 }
 

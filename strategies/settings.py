@@ -68,6 +68,8 @@ class Settings:
         messages unchanged.
     downlink : Scheduled, optional
         The compressor of the global model. None sends the model uncompressed.
+    auto_uplink : bool
+        Whether the uplink is a bare ``"auto"``, whatever the strategy has made of that.
     auto_downlink : bool
         Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
     has_default_downlink : bool
@@ -94,6 +96,7 @@ class Settings:
     uplink: Uplink | None
     feedback: Feedback
     downlink: Scheduled | None
+    auto_uplink: bool
     auto_downlink: bool
     has_default_downlink: bool
     scale_key: str
@@ -157,6 +160,8 @@ class Settings:
             If a setting is invalid, or cannot work with the strategy.
         """
         # The strategy decides what the defaults stand for.
+        text = uplink.auto_text if isinstance(uplink, Uplink) else uplink
+        auto_uplink = defaults.is_auto(text)
         has_clipping_defaults = False
         is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
         if is_clipped and isinstance(uplink, str):
@@ -193,6 +198,7 @@ class Settings:
             uplink=uplink,
             feedback=feedback,
             downlink=downlink_spec,
+            auto_uplink=auto_uplink,
             auto_downlink=defaults.is_auto(downlink),
             has_default_downlink=variates_downlink is not None,
             scale_key=scale_key,

@@ -63,6 +63,7 @@ LEGACY = (
     "tests/strategies/checkpoint/test_flower_types.py",
     "tests/support/list_apps.py",
     "examples/numpy-client/",
+    "examples/secure-aggregation/",
     "benchmarks/legacy",
 )
 #: Tests that need Flower's internals to compare with its own behavior.

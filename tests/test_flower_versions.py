@@ -19,6 +19,7 @@ from tests.other_flower import ROOT, Which, oldest_version, python_with
 FLOWER_TESTS = (
     "tests/test_flower_internals.py",
     "tests/clients/test_compression.py",
+    "tests/legacy/test_secure_aggregation.py",
     "tests/strategies/nodes",
     "tests/strategies/running/test_loop.py",
     "tests/strategies/test_compressed.py",

@@ -12,7 +12,7 @@ from tests.support.examples import FOLDER
 
 
 @pytest.mark.filterwarnings("ignore:GitWildMatchPattern")  # a warning in Flower
-@pytest.mark.parametrize("name", ["quickstart", "finetuning"])
+@pytest.mark.parametrize("name", ["quickstart", "finetuning", "secure-aggregation"])
 def test_example_builds_as_a_publishable_fab(name: str) -> None:
     # Raises if what `fab-format-version = 1` asks for is missing.
     packed = zipfile.ZipFile(BytesIO(build_fab_from_disk(FOLDER / name)))

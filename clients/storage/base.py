@@ -18,9 +18,10 @@ VARIABLE = STATE_FOLDER_VARIABLE
 
 #: Parts of a client's state: the error-feedback state of model updates, the reference
 #: model of downlink compression, the last model that was not the shared one, the
-#: error-feedback state of exchanged optimizer moments, and the client's own moments.
+#: error-feedback state of exchanged optimizer moments, the client's own moments, and
+#: the bits that it has omitted from a masked reply.
 StateKind: TypeAlias = Literal[
-    "memory", "reference", "own-model", "moments", "own-moments"
+    "memory", "reference", "own-model", "moments", "own-moments", "omitted-bits"
 ]
 
 

@@ -37,6 +37,7 @@ _KEYS: dict[StateKind, str] = {
     "own-model": "fl-lowrank-own-model",
     "moments": "fl-lowrank-moments",
     "own-moments": "fl-lowrank-own-moments",
+    "omitted-bits": "fl-lowrank-omitted-bits",
 }
 _STYPE = "fl-lowrank-memory/1"
 

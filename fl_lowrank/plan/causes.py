@@ -61,6 +61,30 @@ class Cause(Enum):
         "is part of a model that is evaluated before any training, and so is exact",
         Reason.INITIAL.rule.setting,
     )
+    SECURE_START = (
+        Reason.INITIAL,
+        "is part of the first model of a secure aggregation, and so is exact",
+        Reason.INITIAL.rule.setting,
+    )
+    SECURE_PACKED = (
+        Reason.SECURE,
+        "is masked, and keeps all its bits: in a first round, as a scalar or exact "
+        "array, or because its last mean was not close to the model",
+    )
+    SECURE_FULL_WIDTH = (
+        Reason.SECURE,
+        "is masked, and is sent at full width: it is small, holds statistics, zeros or "
+        "variances, or the settings or a DP wrapper allow no window",
+    )
+    SECURE_OMITTED_BITS = (
+        Reason.SECURE,
+        "was completed by a second request, after its secure sum had changed in size",
+    )
+    SECURE_UNTOUCHED = (
+        Reason.SECURE,
+        "belongs to a secure aggregation that is not compressed, or to a model of "
+        "other shapes than the first one of its round",
+    )
     WHOLE_MODEL = (
         Reason.NO_REFERENCE,
         "goes uncompressed to a client that needs a new reference model",

@@ -453,6 +453,16 @@ class Reason(StrEnum):
         is_expected=True,
     )
 
+    # The replies to a secure aggregation, which no other rule can see; see `Cause`.
+
+    SECURE = Rule(
+        "secure",
+        Mode.COMPRESSED,
+        "is masked by Flower's secure aggregation, and is sent as a window of its bits",
+        'preset="compact" sends fewer bits',
+        is_expected=True,
+    )
+
     # Why the server does not compress a message at all; see also `Cause`.
 
     OFF = Rule(

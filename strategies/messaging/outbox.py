@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from logging import INFO
@@ -48,12 +48,15 @@ class Outbox:
         Builds the request of each message.
     num_nodes : int
         The number of connected nodes; the downlink plans for those not sampled.
+    exact_cause : Cause, optional
+        Why models must arrive exactly for now, although no client has failed.
     """
 
     def __init__(self, state: RunState) -> None:
         self.state = state
         self.requests = RequestBuilder(state)
         self.num_nodes = 0
+        self.exact_cause: Cause | None = None
 
     def record_connected(self, nodes: Collection[int]) -> None:
         """Record which nodes are connected, and free what departed clients held."""
@@ -72,6 +75,7 @@ class Outbox:
         *,
         needs_arrays: bool = False,
         counts_as: Purpose | None = None,
+        plain_sizes: Mapping[str, int] | None = None,
     ) -> list[PendingRequest]:
         """Compress each message's model, attach a request, and await the reply.
 
@@ -89,6 +93,8 @@ class Outbox:
             Whether the caller reads the arrays of evaluation replies.
         counts_as : str, optional
             The purpose under which the ledger counts the messages, if not ``purpose``.
+        plain_sizes : Mapping, optional
+            The sizes of the arrays that plain Flower would send, if not the model's.
         """
         if not messages:
             return []
@@ -119,7 +125,9 @@ class Outbox:
             messages, awaited, batch, targets, needs_arrays=needs_arrays
         )
         for message, pending in zip(messages, awaited, strict=True):
-            self._await_reply(message, pending, counts_as or purpose, costs)
+            self._await_reply(
+                message, pending, counts_as or purpose, costs, plain_sizes
+            )
         return awaited
 
     def _warn_of_written_specs(self, model: Layout, round_: int) -> None:
@@ -254,12 +262,13 @@ class Outbox:
 
     def _create_batch(self, pairs: Sequence[tuple[Message, PendingRequest]]) -> Batch:
         recovery = self.state.recovery
+        has_failed = recovery.fallback is not Fallback.NONE
         return Batch(
             messages={pending.client: message for message, pending in pairs},
             pending={pending.client: pending for _, pending in pairs},
             num_nodes=self.num_nodes,
             savings=self.state.ledger.count_savings("down"),
-            fallback=None if recovery.fallback is Fallback.NONE else recovery.cause,
+            fallback=recovery.cause if has_failed else self.exact_cause,
         )
 
     def _attach_requests(
@@ -329,13 +338,13 @@ class Outbox:
         pending: PendingRequest,
         counts_as: Purpose,
         costs: Costs,
+        plain_sizes: Mapping[str, int] | None = None,
     ) -> None:
         """Count a message, and keep what its reply or a second message will need."""
         ledger = self.state.ledger
         counted = replace(pending, purpose=counts_as)
-        ledger.note(
-            message, "down", counted, pending.sent.num_bytes, pending.sent.sizes
-        )
+        sizes = plain_sizes or pending.sent.sizes
+        ledger.note(message, "down", counted, sum(sizes.values()), sizes)
         sent = SentMessage(message.metadata, pending, counts_as)
         if pending.request is NO_REQUEST:
             assert pending.bypass is not None
@@ -344,7 +353,10 @@ class Outbox:
             # The reply needs no model, and a loop may never pull it.
             sent.pending = replace(pending, sent=_NO_MODEL)
         else:
-            ledger.add_arrays("down", costs[pending.client])
+            own = costs[pending.client]
+            if plain_sizes is not None:
+                own = [c._replace(dense_bytes=plain_sizes[c.name]) for c in own]
+            ledger.add_arrays("down", own)
             sent.other_records = _copy_other_records(message, pending.sent)
         self.state.in_flight.add(sent)
 

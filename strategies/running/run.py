@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import weakref
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial, wraps
 from logging import INFO
@@ -211,8 +211,8 @@ class Run:
         if self.compresses:
             state.uplink, feedback = state.uplink.configure_for_model(feedback, initial)
             state.precision.narrow_arrays = list_narrow_arrays(initial)
-            if settings.has_clipping_defaults:
-                state.advice.explain_clipping_defaults(str(state.uplink.codec))
+            if not state.advice.is_legacy:  # secure aggregation would not use them
+                self.explain_defaults()
 
         progress = TrainingProgress(initial, first=describe_layout(initial))
         if stored and settings.resume is not None:
@@ -354,6 +354,11 @@ class Run:
         """Record the initial model's form, which a run that resumes must match."""
         self.progress.first = describe_layout(initial)
 
+    def explain_defaults(self) -> None:
+        """Log which defaults client-side clipping has replaced, if any."""
+        if self.compresses and self.settings.has_clipping_defaults:
+            self.state.advice.explain_clipping_defaults(str(self.state.uplink.codec))
+
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""
         if self.compresses:
@@ -403,6 +408,7 @@ class Run:
         *,
         bypass: Reason | Cause | None = None,
         counts_as: Purpose | None = None,
+        plain_sizes: Mapping[str, int] | None = None,
     ) -> list[PendingRequest]:
         """Compress the models and attach requests; see `Outbox.compress_messages`.
 
@@ -416,7 +422,12 @@ class Run:
             return []
         completed_rounds = count_completed_rounds(purpose, round_)
         return self.outbox.compress_messages(
-            messages, purpose, round_, completed_rounds, counts_as=counts_as
+            messages,
+            purpose,
+            round_,
+            completed_rounds,
+            counts_as=counts_as,
+            plain_sizes=plain_sizes,
         )
 
     @_synchronized

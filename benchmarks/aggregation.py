@@ -41,7 +41,7 @@ from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.model.encoding import split_update
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.aggregation.round import Round
-from fl_lowrank.strategies.messaging.matching import PendingRequest
+from fl_lowrank.strategies.incoming.matching import PendingRequest
 from fl_lowrank.strategies.running.run import Run
 from fl_lowrank.tools.testing.transport import become_server
 from fl_lowrank.wire.requests import STYPE, Reply

@@ -96,7 +96,9 @@ def select_width(settings: Settings) -> Width:
     elif uplink.personal:
         expected, found = "no personal=", str(list(uplink.personal))
         advice = "Leave those arrays out of the parameters that clients exchange"
-    elif uplink.is_lossless and settings.downlink is None:
+    elif (
+        uplink.is_lossless and settings.downlink is None and not settings.auto_downlink
+    ):
         return Width.PACKED
     else:
         return Width.WINDOW if is_auto and not settings.is_private else Width.FULL

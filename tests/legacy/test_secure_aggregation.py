@@ -219,6 +219,7 @@ def test_control_variates_tighten_the_target():
     [
         ({"uplink": "identity()", "downlink": None}, "packed"),
         ({"uplink": "identity()", "downlink": True}, "full"),
+        ({"uplink": "identity()"}, "full"),
         ({"uplink": "f16()", "downlink": None, "feedback": "plain"}, "full"),
     ],
 )

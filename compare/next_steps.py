@@ -27,7 +27,6 @@ USEFUL_RATIO = 1.2
 _NUM_ARRAYS = 4
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
-_PRECISE = "waterfill(nmse=0.0001)"
 
 
 def list_next_steps(
@@ -64,11 +63,11 @@ def list_next_steps(
 def suggest_untried_setting(comparison: Measurements) -> str:
     """Name settings that are more precise than the compared ones."""
     tried = comparison.settings.values()
-    if {"preset": "default"} not in tried:
-        return "--presets default"
-    if {"uplink": _PRECISE} not in tried:
-        return f'--uplink "{_PRECISE}" and --downlink none'
-    return f'uplink="{_PRECISE}" together with downlink=None in the app'
+    if {"preset": "precise"} in tried:
+        return 'preset="precise" together with downlink=None in the app'
+    if {"preset": "default"} in tried:
+        return "--presets precise"
+    return "--presets default precise"
 
 
 def _list_lines(

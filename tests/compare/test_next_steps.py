@@ -16,6 +16,7 @@ from flwr.server.strategy import FedAvg
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.compare import Comparison
 from fl_lowrank.compare.legacy import run_server
+from fl_lowrank.compare.next_steps import suggest_untried_setting
 from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.strategies.ledger import Entry
@@ -84,3 +85,23 @@ def test_a_costly_array_is_listed_once_for_all_federations():
     rows = re.findall(r"^  (\w+link) +'0' +(\S+ \S+)", str(comparison), re.MULTILINE)
     assert sorted(direction for direction, _ in rows) == ["downlink", "uplink"]
     assert dict(rows)["uplink"] == "1.44 MB"  # 12 updates of 120 kB
+
+
+@pytest.mark.parametrize(
+    ("presets", "advice"),
+    [
+        (["default", "compact"], "--presets precise"),
+        (["compact"], "--presets default precise"),
+        (["precise"], 'preset="precise" together with downlink=None in the app'),
+    ],
+)
+def test_the_untried_setting_is_more_precise_than_the_tried_ones(presets, advice):
+    comparison = Comparison(2, {name: {"preset": name} for name in presets})
+    assert suggest_untried_setting(comparison) == advice
+
+
+def test_the_precise_preset_is_compared_and_its_line_is_shown():
+    comparison = compare(on_server=True, on_clients=True, preset="precise")
+    default = compare(on_server=True, on_clients=True, preset="default")
+    assert 4.0 < comparison.effects["x"].ratio < default.effects["x"].ratio
+    assert 'Compressed(strategy, preset="precise")' in str(comparison)

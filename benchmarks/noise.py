@@ -18,7 +18,7 @@ from flwr.clientapp.mod import LocalDpMod
 from rich.console import Console
 from rich.table import Table
 
-from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO
 
 from .optimizers import train
 
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument(
         "--uplink",
-        default=DEFAULT_UPLINK,
+        default=AUTO,
         help="spec string of the uplink compressor (default: %(default)s)",
     )
     parser.add_argument(

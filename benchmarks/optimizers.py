@@ -26,7 +26,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import quiet
 from fl_lowrank.flower.internals import Mod
 from fl_lowrank.strategies import Compressed
@@ -131,7 +131,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument(
         "--uplink",
-        default=DEFAULT_UPLINK,
+        default=AUTO,
         help="uplink spec string (default: %(default)s)",
     )
     parser.add_argument(

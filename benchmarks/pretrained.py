@@ -36,7 +36,7 @@ from rich.table import Table
 from torch.nn.functional import cross_entropy
 
 from fl_lowrank.clients import CompressionMod, load_moments, moments_of
-from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -75,6 +75,7 @@ def train(
     feedback: str = "ef",
     moments: bool = False,
     downlink: str | bool | None = None,
+    preset: str = "default",
     segments: int = 1,
     important: float = 1.0,
     has_initial: bool = True,
@@ -154,6 +155,7 @@ def train(
         uplink,
         feedback,
         downlink=downlink,
+        preset=preset,
         moments=moments,
         seed=seed,
     )
@@ -301,7 +303,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     names = "moments", "downlink", "segments", "important"
     settings = {name: getattr(given, name) for name in names}
     rows: dict[str, dict[str, Any]] = {"identity()": {}}
-    rows |= dict.fromkeys(given.uplinks or [DEFAULT_UPLINK], settings)
+    rows |= dict.fromkeys(given.uplinks or [AUTO], settings)
     adapters = given.adapters or bool(given.square)
     kinds = {"": Trained(given.task, adapters)} | {
         f"LoRA-XS {rank}, ": Trained(given.task, adapters, rank, given.square_lr)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
-from fl_lowrank.defaults import DEFAULT_UPLINK
+from fl_lowrank.defaults import AUTO
 from simulations.runner.app_folder import copy_app
 from tests.deployment.counting_proxy import Link
 from tests.deployment.federation import Federation
@@ -35,7 +35,7 @@ _WAYS = {
 
 def measure_rounds(mbit_up: int, mbit_down: int, *, compressed: bool) -> Figures:
     """Return the median seconds and the mean bytes per client of rounds 2 to 4."""
-    config = _CONFIG | {"uplink": DEFAULT_UPLINK if compressed else "none"}
+    config = _CONFIG | {"uplink": AUTO if compressed else "none"}
     link = Link(_TRIP_SECONDS, mbit_up, mbit_down)
     with tempfile.TemporaryDirectory() as folder:
         with Federation(Path(folder), 2, network=link, preload=_MODULES) as federation:

@@ -1,7 +1,8 @@
 """Measure the figures of the manual, and regenerate its tables and its picture.
 
-Only missing runs are measured: those that ``docs/results`` lacks, or holds with other
-defaults than today's. An interrupted command therefore continues where it stopped.
+Only missing runs are measured: those that ``docs/results`` lacks, or holds with another
+precision policy than today's. An interrupted command therefore continues where it
+stopped. The command also records new and renamed constants, which outdate no run.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     alone = [name for name in names if BENCHMARKS[name].needs_idle_machine]
     measure_missing([name for name in names if name not in alone], options.jobs)
     measure_missing(alone, 1)
+    for name in names:
+        load_results(name).save()
     if missing := [name for name in BENCHMARKS if load_results(name).list_missing()]:
         print(f"To update the manual, also run: {parser.prog} {' '.join(missing)}")
         return 1

@@ -25,6 +25,7 @@ from rich.table import Table
 from torch import Tensor, nn
 
 from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.downlink.precision import Observations
 
 from . import legacy_scaffold, methods, own_models, segmentation
 from .federation import Federation, Outcome, Settings, Task, build_mlp, sgd
@@ -58,6 +59,7 @@ def adam(parameters: list[nn.Parameter], round_: int) -> torch.optim.Optimizer:
 
 _LARGE_MLP = partial(build_mlp, 784, 384, 128, 10)  # 1.4 MB
 _MOMENTUM = partial(FedAvgM, server_momentum=0.9)
+_VARIATES = Observations(has_variates=True)
 _DIGITS = Task("digits", partial(build_mlp, 64, 128, 128, 10), optimizer=sgd(0.1))
 TASKS = {
     "sgd": Task(),
@@ -96,8 +98,12 @@ TASKS = {
     "frozen_backbone": Task(model=build_frozen_backbone, optimizer=adam, num_rounds=15),
     "large_model": Task(model=_LARGE_MLP, num_rounds=15),
     "large_fedavgm": Task(model=_LARGE_MLP, strategy=_MOMENTUM, num_rounds=15),
-    "scaffold_appended": Task(run=partial(legacy_scaffold.run, is_appended=True)),
-    "scaffold_in_model": Task(run=partial(legacy_scaffold.run, is_appended=False)),
+    "scaffold_appended": Task(
+        run=partial(legacy_scaffold.run, is_appended=True), observed=_VARIATES
+    ),
+    "scaffold_in_model": Task(
+        run=partial(legacy_scaffold.run, is_appended=False), observed=_VARIATES
+    ),
     "lora_svd": replace(
         _DIGITS,
         model=partial(methods.build_lora_mlp, 64, 200, 200, 10),
@@ -106,6 +112,7 @@ TASKS = {
         num_clients=4,
         clients_per_round=4,
         run=methods.run_refactored_lora,
+        observed=Observations(is_refactored=True),
     ),
     "submodels": Task(run=own_models.run_submodels),
     "clustered": Task(num_clients=12, clients_per_round=6, run=own_models.run_clusters),

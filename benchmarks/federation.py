@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from fl_lowrank.compare.record import Call
+from fl_lowrank.downlink.precision import Observations
 from simulations.data import Dataset, Partitioning, load_dataset, partition_dataset
 from simulations.data.partition import Indices
 
@@ -63,6 +64,7 @@ def load_partitions(task: Task, seed: int) -> tuple[Dataset, Sequence[Indices]]:
 
 
 _SMALL_MLP, _SGD = partial(build_mlp, 784, 128, 10), sgd(0.03)
+_USUAL = Observations()
 
 
 @dataclass(frozen=True)
@@ -105,6 +107,7 @@ class Task:
     evaluates_on_clients: bool = False  # all do; the models that they get are scored
     takes_turns: bool = False  # clients train in a fixed order, instead of at random
     run: Callable[[Federation, Settings], Outcome] | None = None
+    observed: Observations = _USUAL  # what the server finds out about the method
 
 
 class Federation:

@@ -36,4 +36,4 @@ BENCHMARKS = {
 
 def load_results(name: str, folder: Path = FOLDER) -> Results:
     """Return the stored runs of a benchmark that are still valid."""
-    return Results(folder / f"{name}.json", BENCHMARKS[name].runs)
+    return Results(folder / f"{name}.json", BENCHMARKS[name])

@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from fl_lowrank.defaults import AUTO
 
 from .. import accuracy, pretrained, pretrained_models
-from .fine_tuning import COMPACT_LINKS
+from .fine_tuning import COMPACT_LINKS, DEFAULT_LINKS
+from .policy import Setup
 from .results import (
     SEEDS,
     TIMES,
@@ -44,31 +45,27 @@ class Method:
     ----------
     local_factor : int
         The factor by which rounds are fewer, and local training is longer.
-    downlink : str
-        The downlink's compressor, if it differs from ``spec``.
+    is_compact : bool
+        Whether the compact preset replaces ``spec`` and ``feedback``.
     """
 
     family: str
     spec: str = _UNCOMPRESSED
     feedback: str = "ef"
     local_factor: int = 1
-    downlink: str = ""
+    is_compact: bool = False
 
     @property
     def settings(self) -> Settings:
         """The arguments of `measure` that describe this method."""
-        return {
-            "uplink": self.spec,
-            "downlink": self.downlink or self.spec,
-            "feedback": self.feedback,
-            "local_factor": self.local_factor,
-        }
+        links = {"uplink": self.spec, "downlink": self.spec, "feedback": self.feedback}
+        if self.is_compact:
+            links = COMPACT_LINKS
+        return {**links, "local_factor": self.local_factor}
 
 
 PLAIN, DEFAULT = Method("plain Flower"), Method("fl-lowrank, default", AUTO)
-COMPACT = Method(
-    "fl-lowrank, compact", COMPACT_LINKS["uplink"], downlink=COMPACT_LINKS["downlink"]
-)
+COMPACT = Method("fl-lowrank, compact", AUTO, is_compact=True)
 
 
 def list_methods(task: str) -> Iterator[Method]:
@@ -149,7 +146,15 @@ def _fine_tune(seed: int, local_factor: int, links: Settings) -> Figures:
 def measure(task: str, seed: int, local_factor: int, **links: str) -> Figures:
     """Return the final model's quality, the total megabytes and the CPU seconds."""
     train = _train_cnn if task == "cifar10" else _fine_tune
-    return train(seed, local_factor, links)
+    return train(seed, local_factor, DEFAULT_LINKS | links)
+
+
+def describe(task: str, seed: int, local_factor: int, **links: str) -> Setup | None:
+    """Return the setup of a run."""
+    is_cnn = task == "cifar10"
+    if is_cnn and links.get("uplink") == _UNCOMPRESSED:
+        return None
+    return Setup(links, has_absences=is_cnn)
 
 
 def list_gaps(results: Results, task: str, method: Method) -> list[float]:
@@ -172,9 +177,7 @@ def _format_row(results: Results, task: str, method: Method) -> tuple[str, ...]:
     )
     return (
         method.family,
-        ""
-        if method.spec in (_UNCOMPRESSED, AUTO, COMPACT.spec)
-        else f"`{method.spec}`",
+        "" if method.spec in (_UNCOMPRESSED, AUTO) else f"`{method.spec}`",
         f"{quality:.1f}",
         ""
         if method == PLAIN
@@ -208,4 +211,5 @@ COMPARISON = Benchmark(
         for method in list_methods(task)
     ],
     tabulate,
+    describe=describe,
 )

@@ -6,6 +6,7 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 
 from .. import accuracy, federation
 from ..fleet_tasks import TASKS
+from .policy import Setup, describe_task
 from .results import (
     SEEDS,
     TIMES,
@@ -31,6 +32,11 @@ def measure(task: str, method: str, seed: int) -> Figures:
     """Return a run's accuracy and bytes."""
     found = accuracy.run_task(TASKS[task], seed, METHODS[method])
     return {"accuracy": found.accuracy, "up": found.bytes_up, "down": found.bytes_down}
+
+
+def describe(task: str, method: str, seed: int) -> Setup | None:
+    """Return the setup of a run."""
+    return describe_task(TASKS[task], METHODS[method])
 
 
 def list_gaps(results: Results, task: str, method: str) -> list[float]:
@@ -87,4 +93,5 @@ CROSS_DEVICE = Benchmark(
         for seed in SEEDS[:3]
     ],
     tabulate,
+    describe=describe,
 )

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from fl_lowrank.defaults import AUTO, PRESETS
+from fl_lowrank.defaults import AUTO
 
 from .. import pretrained, pretrained_models
+from .policy import Setup
 from .results import (
     SEEDS,
     TIMES,
@@ -22,8 +23,7 @@ from .results import (
 
 PLAIN_LINKS = {"uplink": "identity()", "downlink": "identity()"}
 DEFAULT_LINKS = {"uplink": AUTO, "downlink": AUTO}
-#: Written out, so that a change of the preset outdates only the preset's runs.
-COMPACT_LINKS = PRESETS["compact"]._asdict()
+COMPACT_LINKS = {"preset": "compact"}
 _PLAIN = PLAIN_LINKS | {"has_initial": False}
 #: The default settings, without and with ``initial_arrays`` on the clients.
 DOWNLOADING = DEFAULT_LINKS | {"has_initial": False}
@@ -37,21 +37,23 @@ _LINKS = {
 _NUM_ROUNDS, _NUM_CLIENTS, _NUM_STEPS = 4, 3, 4
 
 
-def measure_images(
-    uplink: str, downlink: str, seed: int, *, has_initial: bool
-) -> Figures:
+def measure_images(seed: int, *, has_initial: bool, **links: Any) -> Figures:
     """Return the loss after each round, and the kilobytes per client and round."""
     run = pretrained.train(
         pretrained_models.build_whole_model_task(num_clients=_NUM_CLIENTS, seed=seed),
-        uplink,
         seed=seed,
         num_rounds=_NUM_ROUNDS,
         num_steps=_NUM_STEPS,
-        downlink=downlink,
         has_initial=has_initial,
+        **(DEFAULT_LINKS | links),
     )
     losses = {f"loss {i}": loss for i, loss in enumerate(run.losses)}
     return losses | {"kilobytes": run.kilobytes, "seconds": run.seconds}
+
+
+def describe_images(seed: int, *, has_initial: bool, **links: str) -> Setup:
+    """Return the setup of a run."""
+    return Setup(links)
 
 
 def compute_image_ratio(results: Results, links: Settings) -> float:
@@ -101,6 +103,11 @@ def measure_example(seed: int, *, compressed: bool) -> Figures:
     return {"up": up, "down": down, "first": math.exp(first), "last": math.exp(last)}
 
 
+def describe_example(seed: int, *, compressed: bool) -> Setup:
+    """Return the setup of a run."""
+    return Setup({"moments": True} if compressed else {"uplink": "identity()"})
+
+
 def tabulate_example(results: Results) -> str:
     """Return one row without compression, and one with it."""
     figures = "first", "last", "up", "down"
@@ -116,5 +123,11 @@ PRETRAINED = Benchmark(
     measure_images,
     [{**links, "seed": seed} for links in _LINKS.values() for seed in SEEDS[:3]],
     tabulate_images,
+    describe=describe_images,
 )
-EXAMPLE = Benchmark(measure_example, pair_runs([{"seed": SEEDS[0]}]), tabulate_example)
+EXAMPLE = Benchmark(
+    measure_example,
+    pair_runs([{"seed": SEEDS[0]}]),
+    tabulate_example,
+    describe=describe_example,
+)

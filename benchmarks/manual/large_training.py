@@ -10,6 +10,7 @@ from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from .. import accuracy
 from ..large_tasks import TASKS
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
+from .policy import Setup, describe_task
 from .results import (
     SEEDS,
     TIMES,
@@ -50,6 +51,11 @@ def measure(task: str, seed: int, **links: str) -> Figures:
         if call.kind == "train":
             trained.add(call.client)
     return {"score": found.accuracy, **sizes, "seconds": found.seconds}
+
+
+def describe(task: str, seed: int, **links: str) -> Setup | None:
+    """Return the setup of a run."""
+    return describe_task(TASKS[task], None if links == PLAIN_LINKS else links)
 
 
 def list_gaps(
@@ -132,4 +138,5 @@ LARGE_TRAINING = Benchmark(
         if task in _MAIN_TASKS or links in (UNLIMITED_LINKS, DEFAULT_LINKS)
     ],
     tabulate,
+    describe=describe,
 )

@@ -16,6 +16,8 @@ from flwr.serverapp.strategy import (
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 
 from .. import accuracy
+from ..federation import Settings, Task
+from .policy import Setup, describe_task
 from .results import (
     SEEDS,
     TIMES,
@@ -39,12 +41,21 @@ _STRATEGIES = {
 _UPLINKS = {'`"auto"`': AUTO, "Relaxing target": DEFAULT_UPLINK}
 
 
+def _configure(strategy: str, uplink: str | None) -> tuple[Task, Settings]:
+    settings = None if uplink is None else {"uplink": uplink, "feedback": "plain"}
+    return Task(strategy=_STRATEGIES[strategy]), settings
+
+
 def measure(strategy: str, uplink: str | None, seed: int) -> Figures:
     """Return a run's accuracy and uplink bytes; None selects plain Flower."""
-    settings = None if uplink is None else {"uplink": uplink, "feedback": "plain"}
-    task = accuracy.Task(strategy=_STRATEGIES[strategy])
+    task, settings = _configure(strategy, uplink)
     found = accuracy.run_task(task, seed, settings)
     return {"accuracy": found.accuracy, "up": found.bytes_up}
+
+
+def describe(strategy: str, uplink: str | None, seed: int) -> Setup | None:
+    """Return the setup of a run."""
+    return describe_task(*_configure(strategy, uplink))
 
 
 def _format_row(results: Results, strategy: str) -> list[str]:
@@ -73,4 +84,5 @@ NO_FEEDBACK = Benchmark(
         for seed in SEEDS
     ],
     tabulate,
+    describe=describe,
 )

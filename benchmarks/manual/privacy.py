@@ -9,6 +9,7 @@ from flwr.clientapp.mod import LocalDpMod
 from fl_lowrank.defaults import AUTO
 
 from .. import noise, optimizers
+from .policy import Setup
 from .results import (
     SEEDS,
     TIMES,
@@ -27,6 +28,11 @@ def measure(sensitivity: float, seed: int, *, compressed: bool) -> Figures:
     uplink = AUTO if compressed else "identity()"
     found, up, _ = optimizers.train("convolutional", "SGD", seed, uplink, AUTO, [mod])
     return {"accuracy": fmean(found[-noise.LAST :]), "up": sum(up)}
+
+
+def describe(sensitivity: float, seed: int, *, compressed: bool) -> Setup:
+    """Return the setup of a run."""
+    return Setup({"uplink": AUTO if compressed else "identity()"}, has_absences=True)
 
 
 def tabulate(results: Results) -> str:
@@ -52,4 +58,5 @@ PRIVACY = Benchmark(
         for seed in SEEDS[:3]
     ),
     tabulate,
+    describe=describe,
 )

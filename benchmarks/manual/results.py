@@ -1,8 +1,7 @@
-"""A benchmark of the manual, and the file with its runs' settings and figures."""
+"""A benchmark of the manual, and the file with its runs' policy and figures."""
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,10 +9,16 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, TypeAlias
 
-from fl_lowrank import defaults
 from fl_lowrank.compare.effect import compute_standard_error
-from fl_lowrank.model.shards import shard_bytes
-from fl_lowrank.strategies import Compressed
+
+from .policy import (
+    Policy,
+    Setup,
+    describe_default_run,
+    list_changes,
+    merge_policies,
+    resolve_policy,
+)
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "results"
@@ -35,38 +40,47 @@ class Benchmark:
         The keyword arguments of ``measure`` for each run, as JSON can store them.
     needs_idle_machine : bool
         Whether a run measures wall time, so that no other may run beside it.
+    describe : callable
+        Takes a run's keyword arguments, and returns its `Setup`; None for plain Flower.
     """
 
     measure: Callable[..., Figures]
     runs: Sequence[Settings]
     tabulate: Callable[[Results], str]
     needs_idle_machine: bool = False
-
-
-def describe_defaults() -> dict[str, Any]:
-    """Return the defaults of `Compressed`, on which every result depends."""
-    parameters = inspect.signature(Compressed.__init__).parameters.values()
-    return {
-        "arguments": {
-            p.name: repr(p.default) for p in parameters if p.default != p.empty
-        },
-        "compressors": {
-            name: value
-            for name, value in vars(defaults).items()
-            if name.isupper() and "LINK" in name
-        },
-        "shard_bytes": shard_bytes(),
-    }
+    describe: Callable[..., Setup | None] = describe_default_run
 
 
 class Results:
-    """The stored runs of a benchmark, if they were measured with today's defaults."""
+    """The stored runs of a benchmark whose policy is still the one that they record."""
 
-    def __init__(self, path: Path, wanted: Sequence[Settings]) -> None:
-        self._path, self._wanted = path, wanted
+    def __init__(self, path: Path, benchmark: Benchmark) -> None:
+        self._path, self._wanted = path, benchmark.runs
+        self._describe = benchmark.describe
+        self._policies: list[tuple[Setup | None, Policy]] = []
         stored = json.loads(path.read_text("utf-8")) if path.is_file() else {}
-        runs = stored["runs"] if stored.get("defaults") == describe_defaults() else []
-        self._runs = [run for run in runs if run["settings"] in wanted]
+        #: The values that the file records.
+        self.recorded: Policy = stored.get("policy", {})
+        self._runs = [
+            run
+            for run in stored.get("runs", ())
+            if run["settings"] in self._wanted
+            and not list_changes(self.recorded, self._resolve_policy(run["settings"]))
+        ]
+
+    def _resolve_policy(self, settings: Settings) -> Policy:
+        """Return today's policy of a run; runs with equal setups share one."""
+        setup = self._describe(**settings)
+        for known, policy in self._policies:
+            if known == setup:
+                return policy
+        self._policies.append((setup, resolve_policy(setup)))
+        return self._policies[-1][1]
+
+    @property
+    def policy(self) -> Policy:
+        """Today's policy of all runs, including the missing ones."""
+        return merge_policies(map(self._resolve_policy, self._wanted))
 
     def list_missing(self) -> list[Settings]:
         """Return the settings of the runs that have yet to be measured."""
@@ -78,9 +92,15 @@ class Results:
         short = {name: float(f"{value:.6g}") for name, value in figures.items()}
         run = {"settings": settings, "figures": short, "minutes": round(minutes, 2)}
         self._runs.append(run)
+        self.save()
+
+    def save(self) -> None:
+        """Write the valid runs with today's policy, which may have new constants."""
         self._runs.sort(key=lambda run: self._wanted.index(run["settings"]))
-        head, rows = json.dumps(describe_defaults()), map(json.dumps, self._runs)
-        text = f'{{"defaults": {head},\n"runs": [\n' + ",\n".join(rows) + "\n]}\n"
+        self.recorded = self.policy
+        groups = (f"{json.dumps(x)}: {json.dumps(y)}" for x, y in self.recorded.items())
+        head, rows = ",\n".join(groups), ",\n".join(map(json.dumps, self._runs))
+        text = f'{{"policy": {{\n{head}\n}},\n"runs": [\n{rows}\n]}}\n'
         new = self._path.with_suffix(".new")
         new.write_text(text, "utf-8", newline="\n")
         new.replace(self._path)

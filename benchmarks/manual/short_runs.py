@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from .. import accuracy
 from .fine_tuning import COMPACT_LINKS, DEFAULT_LINKS, PLAIN_LINKS
+from .policy import Setup, describe_task
 from .results import (
     SEEDS,
     TIMES,
@@ -29,6 +30,11 @@ def measure(task: str, seed: int, **links: str) -> Figures:
     return {"accuracy": found.accuracy, "bytes": found.bytes_up + found.bytes_down}
 
 
+def describe(task: str, seed: int, **links: str) -> Setup | None:
+    """Return the setup of a run."""
+    return describe_task(accuracy.TASKS[task], None if links == PLAIN_LINKS else links)
+
+
 def list_gaps(results: Results, task: str, links: Settings) -> list[float]:
     """Return a preset's accuracy minus that of plain Flower, by seed."""
     return results.subtract("accuracy", links, PLAIN_LINKS, task=task)
@@ -42,12 +48,16 @@ def compute_ratio(results: Results, task: str, links: Settings) -> float:
 def tabulate(results: Results) -> str:
     """Return one row per task."""
 
-    def describe(task: str, links: Settings) -> str:
+    def format_cell(task: str, links: Settings) -> str:
         gap = format_mean(list_gaps(results, task, links), "+.1f")
         return f"{gap} at {compute_ratio(results, task, links):.0f}{TIMES}"
 
     rows = [
-        (f"`{task}`", describe(task, DEFAULT_LINKS), describe(task, COMPACT_LINKS))
+        (
+            f"`{task}`",
+            format_cell(task, DEFAULT_LINKS),
+            format_cell(task, COMPACT_LINKS),
+        )
         for task in TASKS
     ]
     return format_table(("Task", "Default", "Compact"), rows)
@@ -62,4 +72,5 @@ SHORT_RUNS = Benchmark(
         for links in (PLAIN_LINKS, DEFAULT_LINKS, COMPACT_LINKS)
     ],
     tabulate,
+    describe=describe,
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from statistics import fmean, median
 
 from .. import accuracy
+from .policy import Setup, describe_task
 from .results import (
     SEEDS,
     Benchmark,
@@ -65,6 +66,11 @@ def measure(task: str, seed: int, *, compressed: bool) -> Figures:
     return {"accuracy": found.accuracy, **sizes, "seconds": found.seconds}
 
 
+def describe(task: str, seed: int, *, compressed: bool) -> Setup | None:
+    """Return the setup of a run."""
+    return describe_task(_TASKS[task], {} if compressed else None)
+
+
 def list_gaps(results: Results) -> list[float]:
     """Return each task's mean accuracy minus that of plain Flower, in points."""
     return [fmean(results.subtract_plain("accuracy", task=task)) for task in _TASKS]
@@ -111,4 +117,5 @@ TRAINING = Benchmark(
         for seed in _SEEDS.get(task, SEEDS)
     ),
     tabulate,
+    describe=describe,
 )

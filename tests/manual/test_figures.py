@@ -1,4 +1,4 @@
-"""The manual's figures come from stored runs with today's defaults."""
+"""The manual's figures come from stored runs with today's policy."""
 
 from __future__ import annotations
 
@@ -10,15 +10,20 @@ from PIL import Image
 from benchmarks import __main__ as command
 from benchmarks.manual import pages, picture, training
 from benchmarks.manual.catalog import BENCHMARKS, load_results
-from benchmarks.manual.results import FOLDER, Results, pair_runs
-from fl_lowrank import defaults
+from benchmarks.manual.policy import list_changes, merge_policies
+from benchmarks.manual.results import FOLDER, Benchmark, Results, pair_runs
 
 ADVICE = "run python -m benchmarks"
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)
-def test_all_runs_were_measured_with_todays_defaults(name: str) -> None:
-    assert not load_results(name).list_missing(), f"{ADVICE} {name}"
+def test_all_runs_were_measured_with_todays_policy(name: str) -> None:
+    results = load_results(name)
+    changes = list_changes(results.recorded, results.policy)
+    assert not results.list_missing(), "; ".join([*changes, f"{ADVICE} {name}"])
+    # A constant that has been renamed or moved would no longer be guarded.
+    assert "Compressed" in results.recorded, f"{ADVICE} {name}"
+    assert merge_policies([results.recorded, results.policy]) == results.policy, ADVICE
 
 
 def test_every_file_belongs_to_a_benchmark_that_the_manual_shows() -> None:
@@ -41,27 +46,17 @@ def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
         assert stored.info[picture.DIGEST_KEY] == new.info[picture.DIGEST_KEY], ADVICE
 
 
-@pytest.mark.parametrize(
-    "name",
-    ["DEFAULT_UPLINK", "DEFAULT_DOWNLINK", "MOMENTUM_UPLINK", "MOMENTUM_DOWNLINK"],
-)
-def test_a_changed_default_outdates_the_stored_runs(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(defaults, name, "sign()")
-    assert load_results("privacy").list_missing() == BENCHMARKS["privacy"].runs
-
-
 def test_runs_are_paired_whatever_order_they_end_in(tmp_path: Path) -> None:
     path, runs = tmp_path / "runs.json", pair_runs([{"seed": 0}, {"seed": 1}])
+    benchmark = Benchmark(dict, runs, str)
     for i, size in (3, 30.0), (0, 100.0), (1, 10.0):
-        Results(path, runs).add(runs[i], {"up": size}, 0.5)
-    assert Results(path, runs).list_missing() == [{"seed": 1, "compressed": False}]
-    results = Results(path, runs)
+        Results(path, benchmark).add(runs[i], {"up": size}, 0.5)
+    assert Results(path, benchmark).list_missing() == [{"seed": 1, "compressed": False}]
+    results = Results(path, benchmark)
     results.add(runs[2], {"up": 300.0}, 0.5)
     assert results.subtract_plain("up") == [-90.0, -270.0]
     assert (results.compute_ratio("up"), results.minutes) == (10.0, 2.0)
-    assert Results(path, runs[:2]).select("up") == [100.0, 10.0]
+    assert Results(path, Benchmark(dict, runs[:2], str)).select("up") == [100.0, 10.0]
 
 
 def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
@@ -72,7 +67,7 @@ def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.mark.slow
 def test_a_stored_run_can_be_reproduced() -> None:
-    """Fails if a change other than of the defaults moves the results."""
+    """Fails if a change other than of the policy moves the results."""
     run = {"task": "lr_decay", "seed": 100, "compressed": True}
     found, stored = training.measure(**run), load_results("training")
     for name in "up", "down":

@@ -100,7 +100,7 @@ def summarize_results(results: Mapping[str, Results]) -> str:
             ),
             _describe_fine_tuning(
                 results["pretrained"],
-                "The same, with the third line",
+                "The same, with `initial_arrays`",
                 fine_tuning.LOADING,
             ),
             _describe_large_fleets(results["cross-device"]),

@@ -36,7 +36,7 @@ _Settings: TypeAlias = Mapping[str, Any] | None
 
 PERSONAL = {"personal": ["backbone.*"]}
 EXACT = {"exact": ["backbone.*"]}
-PRECISE = {"uplink": "waterfill(nmse=0.0001)", "downlink": "waterfill(nmse=0.0001)"}
+PRECISE = {"preset": "precise"}
 
 
 class Outcome(NamedTuple):

@@ -11,6 +11,7 @@ from .fine_tuning import EXAMPLE, PRETRAINED
 from .large_deployment import LARGE_DEPLOYMENT
 from .large_training import LARGE_TRAINING
 from .no_feedback import NO_FEEDBACK
+from .precise import PRECISE
 from .privacy import PRIVACY
 from .ram import RAM
 from .results import FOLDER, Results
@@ -23,6 +24,7 @@ BENCHMARKS = {
     "short-runs": SHORT_RUNS,
     "large-training": LARGE_TRAINING,
     "cross-device": CROSS_DEVICE,
+    "precise": PRECISE,
     "large-models": RAM,
     "pretrained": PRETRAINED,
     "example": EXAMPLE,

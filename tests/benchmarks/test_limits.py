@@ -24,6 +24,6 @@ def test_precise_messages_remove_the_higher_loss_of_a_nearly_solved_task():
         for settings in (None, {}, limits.PRECISE)
     )
     assert default.error > 1.05 * plain.error
-    assert precise.error < 1.01 * plain.error
+    assert precise.error < 1.015 * plain.error  # the preset's goal
     assert 3 * precise.bytes_up < plain.bytes_up
     assert 3 * precise.bytes_down < plain.bytes_down

@@ -1,0 +1,150 @@
+"""A change of the precision policy outdates the stored runs that it can affect."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from benchmarks import accuracy
+from benchmarks.manual import comparison
+from benchmarks.manual.catalog import BENCHMARKS, load_results
+from benchmarks.manual.results import Benchmark, Results
+from fl_lowrank import defaults
+from fl_lowrank.downlink import precision
+from fl_lowrank.strategies.precision.policy import PrecisionPolicy
+
+#: Some stored runs of each kind: their benchmarks, and a part of their settings.
+RUNS = {
+    "plain": ("training", {"compressed": False}),
+    "lossless": ("privacy", {"compressed": False}),
+    "all train": ("training", {"task": "segmentation", "compressed": True}),
+    "sampled": ("cross-device", {"method": "default"}),
+    "written": ("cross-device", {"method": "relaxing"}),
+    "unbiased": ("cross-device", {"method": "unbiased"}),
+    "eden": ("comparison", {"uplink": "eden(bits=3)"}),
+    "control": ("precise", {"method": "control"}),
+    "optimizer": ("training", {"task": "fedadam", "compressed": True}),
+    "variates": ("training", {"task": "scaffold_appended", "compressed": True}),
+    "svd": ("training", {"task": "lora_svd", "compressed": True}),
+    "no feedback": ("no-feedback", {"strategy": "median", "uplink": "auto"}),
+    "central DP": ("no-feedback", {"strategy": "central DP", "uplink": "auto"}),
+    "compact": ("comparison", {"task": "cifar10", **comparison.COMPACT.settings}),
+    "precise": ("precise", {"method": "precise"}),
+}
+LOSSY = RUNS.keys() - {"plain", "lossless"}
+WATERFILL = LOSSY - {"control", "eden"}
+DEFAULT = {"all train", "sampled", "variates", "svd"}
+
+
+def find_outdated():
+    """Return the kinds of runs that have to be measured again."""
+    missing = {x: load_results(x).list_missing() for x in {x for x, _ in RUNS.values()}}
+    return {
+        kind
+        for kind, (name, settings) in RUNS.items()
+        if any(run.items() >= settings.items() for run in missing[name])
+    }
+
+
+@pytest.mark.parametrize(
+    ("constant", "value", "outdated"),
+    [
+        ("downlink.precision.START_NMSE", 0.5, LOSSY - {"control"}),
+        ("downlink.precision.MIN_MODEL_BYTES", 0, LOSSY - {"control"}),
+        ("downlink.precision.FROZEN_NMSE", 0.5, WATERFILL),
+        ("downlink.precision.REFACTORED_NMSE", 0.5, {"svd"}),
+        ("plan.values.MAX_MODEL_NMSE", 10.0, WATERFILL),
+        ("plan.small_arrays._SMALL_VECTOR", 1, LOSSY),
+        ("defaults.MAX_ABSENCE", 1000, {"sampled", "compact"}),
+        ("compressors.allocation.rate_control._ATTEMPTS", 1, WATERFILL),
+        (
+            "compressors.allocation.bit_limit.MIN_LIMIT_BYTES",
+            0,
+            {"all train", "sampled"},
+        ),
+        (
+            "model.step_controller._MAX_CHANGE",
+            100.0,
+            WATERFILL - {"unbiased", "central DP"},
+        ),
+    ],
+)
+def test_a_constant_outdates_the_runs_of_its_mechanism(
+    constant, value, outdated, monkeypatch
+):
+    monkeypatch.setattr(f"fl_lowrank.{constant}", value)
+    assert find_outdated() == outdated
+
+
+LOOSE = "waterfill(nmse=0.25)"
+LOOSE_PAIR = defaults.SpecPair(LOOSE, LOOSE)
+
+
+@pytest.mark.parametrize(
+    ("preset", "change", "outdated"),
+    [
+        ("default", {"uplink": LOOSE}, DEFAULT),
+        (
+            "default",
+            {"downlink": LOOSE},
+            WATERFILL - {"optimizer", "compact", "precise"},
+        ),
+        ("default", {"max_bits": 0.1}, {"all train", "sampled"}),
+        ("default", {"absence_nmse": 0.1}, {"sampled"}),
+        ("default", {"with_server_optimizer": LOOSE_PAIR}, {"optimizer"}),
+        ("default", {"with_variates": LOOSE_PAIR}, {"variates"}),
+        ("default", {"uplink_without_feedback": LOOSE}, {"no feedback", "central DP"}),
+        ("compact", {"refinement_floor": None}, {"compact"}),
+        ("precise", {"uplink": LOOSE}, {"precise"}),
+    ],
+)
+def test_a_preset_outdates_the_runs_that_use_the_changed_part(
+    preset, change, outdated, monkeypatch
+):
+    old = defaults.PRESETS[preset]
+    new = defaults.Preset(**old._asdict() | old.protections._asdict() | change)
+    monkeypatch.setitem(defaults.PRESETS, preset, new)
+    assert find_outdated() == outdated
+
+
+def test_a_new_preset_or_an_unused_constant_outdates_nothing(monkeypatch):
+    monkeypatch.setitem(defaults.PRESETS, "new", defaults.Preset(LOOSE, LOOSE))
+    monkeypatch.setattr(defaults, "NEW_UPLINK", LOOSE, raising=False)
+    monkeypatch.setattr(defaults, "DOWNLINK_50X", LOOSE)
+    assert not [name for name in BENCHMARKS if load_results(name).list_missing()]
+
+
+def test_a_new_constant_outdates_nothing_and_is_recorded(tmp_path, monkeypatch):
+    path, benchmark = tmp_path / "runs.json", Benchmark(dict, [{"seed": 0}], str)
+    Results(path, benchmark).add({"seed": 0}, {"up": 1.0}, 0.5)
+    path.write_text(path.read_text("utf-8").replace('"START_NMSE"', '"OLD"'), "utf-8")
+    assert not Results(path, benchmark).list_missing()
+    Results(path, benchmark).save()
+    monkeypatch.setattr(precision, "START_NMSE", 0.5)
+    assert Results(path, benchmark).list_missing() == [{"seed": 0}]
+
+
+def test_saving_keeps_no_outdated_run(tmp_path, monkeypatch):
+    runs = [{"compressed": False}, {"compressed": True}]
+    path, benchmark = tmp_path / "runs.json", Benchmark(dict, runs, str)
+    for run in runs:
+        Results(path, benchmark).add(run, {"up": 1.0}, 0.5)
+    monkeypatch.setattr(precision, "START_NMSE", 0.5)
+    Results(path, benchmark).save()
+    assert Results(path, benchmark).list_missing() == [{"compressed": True}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [x for x, task in accuracy.TASKS.items() if task.run])
+def test_a_method_shows_the_traits_that_its_task_declares(name, monkeypatch):
+    observe, seen = PrecisionPolicy.observe_model, []
+
+    def record(*arguments):
+        seen.append(observe(*arguments))
+        return seen[-1]
+
+    monkeypatch.setattr(PrecisionPolicy, "observe_model", record)
+    task = accuracy.TASKS[name]
+    accuracy.run_task(replace(task, num_rounds=6), 0, {})
+    assert seen[-1] == task.observed

@@ -65,11 +65,11 @@ def test_only_a_loss_that_matters_is_called_worse(metric, last, tolerances, matt
     verdict = judge(metric, [2, 1], [2, last], tolerances=tolerances)
     assert verdict.kind == "worse"
     assert ("worse" in verdict.sentence) == matters
-    assert ("try --uplink" in verdict.sentence) == matters
+    assert ("try --presets precise" in verdict.sentence) == matters
 
 
 @pytest.mark.parametrize(
-    ("last", "advice"), [(1, "default instead"), (1.5, "--uplink")]
+    ("last", "advice"), [(1, "default instead"), (1.5, "--presets precise")]
 )
 def test_the_setting_to_try_has_done_no_harm(last, advice):
     comparison = compare([{"server loss": [2, 1]}], [{"server loss": [2, last]}])

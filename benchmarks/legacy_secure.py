@@ -1,11 +1,8 @@
 """Compares SecAgg+ with and without compression.
 
-``python -m benchmarks.legacy_secure accuracy`` trains an MLP and a CNN with BatchNorm.
-Flower rounds at random, so each seed also has a second plain run. The command exits
-with 1 if a task misses the goal for traffic or accuracy.
-
-``python -m benchmarks.legacy_secure cost`` measures the CPU time and the peak RAM of
-both ends, with ten million weights and no training.
+``python -m benchmarks.legacy_secure`` measures the CPU time and the peak RAM of both
+ends, with ten million weights and no training. ``python -m benchmarks secure`` trains
+the `TASKS`.
 """
 
 from __future__ import annotations
@@ -15,7 +12,6 @@ import gc
 import logging
 import multiprocessing
 import os
-import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from statistics import fmean
@@ -34,7 +30,7 @@ from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from torch import nn
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import become_server
@@ -42,8 +38,6 @@ from fl_lowrank.tools.testing.transport import become_server
 from .federation import Federation, Settings, Task, build_mlp, sgd
 from .peak_memory import measure_peak_bytes
 
-#: The goal: the ratio of both directions together, and the percentage points lost.
-MIN_RATIO, MAX_LOSS = 7.5, 0.3
 NUM_SAMPLED, THRESHOLD = 5, 3
 
 
@@ -140,31 +134,9 @@ def train(task: Task, seed: int, settings: Settings) -> tuple[float, int, int]:
     app = create_app(lambda index: _TrainingClient(federation, index), settings)
     grid = LoopbackGrid(app, task.num_clients, raise_errors=True)
     strategy = _PairedFedAvg(federation, grid.node_ids)
-    run_workflow(grid, strategy, settings, task.num_rounds)
+    with quiet(logging.ERROR):
+        run_workflow(grid, strategy, settings, task.num_rounds)
     return fmean(strategy.scores), grid.bytes_up, grid.bytes_down
-
-
-def compare_accuracy(seeds: range) -> bool:
-    """Print one row for each task; return whether all meet the goal."""
-    print(
-        "| Model | Plain SecAgg+ | Second plain run | Compressed | Uplink | Downlink "
-        "| Both |\n|---|---:|---:|---:|---:|---:|---:|"
-    )
-    meets_goal = True
-    for name, task in TASKS.items():
-        plain, second, ours = (
-            np.array([train(task, seed, settings) for seed in seeds])
-            for settings in (None, None, dict[str, Any]())
-        )
-        gaps = [(runs - plain)[:, 0].tolist() for runs in (second, ours)]
-        up, down = plain[:, 1:].sum(0) / ours[:, 1:].sum(0)
-        total = plain[:, 1:].sum() / ours[:, 1:].sum()
-        cells = [name, f"{plain[:, 0].mean():.2f}%"]
-        cells += (f"{fmean(x):+.2f} ± {compute_standard_error(x):.2f}" for x in gaps)
-        cells += (f"{ratio:.1f}x" for ratio in (up, down, total))
-        print(f"| {' | '.join(cells)} |", flush=True)
-        meets_goal = meets_goal and total >= MIN_RATIO and fmean(gaps[1]) >= -MAX_LOSS
-    return meets_goal
 
 
 class _NoisyClient(NumPyClient):
@@ -240,23 +212,15 @@ def _prepare_process() -> None:
     gc.freeze()  # Flower collects garbage with every message
 
 
-def main() -> int:
-    """Run the benchmark that the command line names."""
+def main() -> None:
+    """Measure the costs."""
     parser = argparse.ArgumentParser(description=__doc__)
-    add = parser.add_argument
-    add("benchmark", choices=("accuracy", "cost"))
-    add("--seeds", type=int, default=5, help="number of seeds")
-    add("--first-seed", type=int, default=100, help="tune on the seeds below 100")
-    add("--weights", type=int, default=10_000_000, help="of the model for `cost`")
-    add("--rounds", type=int, default=3, help="of the runs for `cost`")
+    parser.add_argument("--weights", type=int, default=10_000_000)
+    parser.add_argument("--rounds", type=int, default=3)
     arguments = parser.parse_args()
     _prepare_process()
-    if arguments.benchmark == "cost":
-        compare_cost(arguments.weights, arguments.rounds)
-        return 0
-    first = arguments.first_seed
-    return 0 if compare_accuracy(range(first, first + arguments.seeds)) else 1
+    compare_cost(arguments.weights, arguments.rounds)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

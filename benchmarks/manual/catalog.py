@@ -15,7 +15,9 @@ from .precise import PRECISE
 from .privacy import PRIVACY
 from .ram import RAM
 from .results import FOLDER, Results
+from .secure import SECURE
 from .short_runs import SHORT_RUNS
+from .simulated_families import SIMULATED_FAMILIES
 from .training import TRAINING
 
 BENCHMARKS = {
@@ -30,6 +32,8 @@ BENCHMARKS = {
     "example": EXAMPLE,
     "no-feedback": NO_FEEDBACK,
     "privacy": PRIVACY,
+    "secure": SECURE,
+    "simulated-families": SIMULATED_FAMILIES,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,
     "large-deployment": LARGE_DEPLOYMENT,

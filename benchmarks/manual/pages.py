@@ -9,7 +9,10 @@ from .picture import draw_comparison
 from .results import ROOT
 from .summary import SUMMARIES
 
-PAGES = ROOT / "README.md", ROOT / "docs" / "limits.md", ROOT / "docs" / "benchmarks.md"
+PAGES = (
+    ROOT / "README.md",
+    *(ROOT / "docs" / f"{name}.md" for name in ("benchmarks", "limits", "privacy")),
+)
 PICTURE = ROOT / "docs" / "comparison.png"
 _BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 

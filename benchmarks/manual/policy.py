@@ -57,6 +57,10 @@ _MODULES = {
         "fl_lowrank.model.step_controller",
         "fl_lowrank.strategies.precision.rate_control",
     ),
+    "secure sum": (
+        "fl_lowrank.legacy.windows",
+        "fl_lowrank.strategies.legacy.secure_ways",
+    ),
     "bit limit": (f"{_ALLOCATION}.bit_limit",),
     "downlink": (
         _DOWNLINK,
@@ -90,12 +94,15 @@ class Setup:
         Whether clients miss rounds.
     observed : Observations
         What the run's messages show about the app.
+    is_secure : bool
+        Whether the run uses Flower's secure aggregation.
     """
 
     arguments: Mapping[str, Any] = field(default_factory=dict)
     strategy: Callable[[], Any] = FedAvg
     has_absences: bool = False
     observed: Observations = field(default_factory=Observations)
+    is_secure: bool = False
 
 
 def describe_task(task: federation.Task, settings: federation.Settings) -> Setup | None:
@@ -173,6 +180,8 @@ def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
     }
     if settings.has_default_downlink:
         values["is_strict"] = uplink.preset.protections.is_strict
+    if setup.is_secure:
+        values["window_nmse"] = uplink.preset.protections.window_nmse
     if setup.observed.has_variates:
         values["downlink with variates"] = settings.variates_downlink
     for round_ in _ROUNDS:
@@ -197,6 +206,7 @@ def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
         "lossy": any(not codec.is_lossless for codec in codecs),
         "waterfill": any(codec.shared_compressor is not None for codec in codecs),
         "shared step": uplink.has_shared_step and not settings.is_private,
+        "secure sum": setup.is_secure,
         "bit limit": any(x.max_bits for x in targets),
         "absence": setup.has_absences and any(x.absence_nmse for x in targets),
         "downlink": bool(downlinks),

@@ -29,7 +29,7 @@ _FEDERATIONS = {
 }
 TASKS = "regression", *_FEDERATIONS
 #: The tasks that are scored by a loss; the others are scored in points.
-_LOSS_TASKS = "regression", "codebook"
+LOSS_TASKS = "regression", "codebook"
 #: The preset's goal: how much worse than the control it may be, and its total ratio.
 _MAX_POINTS, _MAX_LOSS_PERCENT, _MIN_RATIO = 0.3, 1.5, 4.0
 
@@ -55,7 +55,7 @@ def describe(task: str, method: str, seed: int) -> Setup | None:
 def list_gaps(results: Results, task: str, method: str) -> list[float]:
     """Return the differences to plain Flower by seed: in points, or percent of loss."""
     gaps = results.subtract("score", {"method": method}, {"method": "plain"}, task=task)
-    if task not in _LOSS_TASKS:
+    if task not in LOSS_TASKS:
         return gaps
     losses = results.select("score", task=task, method="plain")
     return [100.0 * gap / loss for gap, loss in zip(gaps, losses, strict=True)]
@@ -74,13 +74,13 @@ def meets_goal(results: Results, task: str) -> bool:
     )
     if compute_ratio(results, task, "precise") < _MIN_RATIO:
         return False
-    if task in _LOSS_TASKS:
+    if task in LOSS_TASKS:
         return precise - control <= _MAX_LOSS_PERCENT
     return control - precise <= _MAX_POINTS
 
 
 def _format_row(results: Results, task: str) -> list[str]:
-    is_loss = task in _LOSS_TASKS
+    is_loss = task in LOSS_TASKS
     score = results.average("score", task=task, method="plain")
     return [
         f"`{task}`",

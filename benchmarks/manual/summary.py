@@ -11,7 +11,9 @@ from . import (
     fine_tuning,
     large_deployment,
     large_training,
+    precise,
     ram,
+    secure,
     short_runs,
     training,
 )
@@ -85,6 +87,25 @@ def _describe_short_runs(runs: Results) -> list[str]:
     )
 
 
+def _describe_precise(runs: Results) -> list[str]:
+    gaps = {task: precise.list_gaps(runs, task, "precise") for task in precise.TASKS}
+    points = [x for task, x in gaps.items() if task not in precise.LOSS_TASKS]
+    losses = [fmean(gaps[task]) for task in precise.LOSS_TASKS]
+    return _format_row(
+        _link("Sensitive apps", "the-precise-preset") + ' with `preset="precise"`',
+        [precise.compute_ratio(runs, task, "precise") for task in precise.TASKS],
+        f"{_format_points(points)}; loss up to {max(losses):+.1f}%",
+    )
+
+
+def _describe_secure(runs: Results) -> list[str]:
+    return _format_row(
+        "[Secure aggregation](docs/privacy.md#measurements), against plain SecAgg+",
+        [secure.compute_ratio(runs, task, "up", "down") for task in secure.TASKS],
+        _format_points([secure.list_gaps(runs, task) for task in secure.TASKS]),
+    )
+
+
 def summarize_results(results: Mapping[str, Results]) -> str:
     """Return the total ratio and the difference in quality, by kind of federation."""
     return format_table(
@@ -105,6 +126,8 @@ def summarize_results(results: Mapping[str, Results]) -> str:
             ),
             _describe_large_fleets(results["cross-device"]),
             _describe_short_runs(results["short-runs"]),
+            _describe_precise(results["precise"]),
+            _describe_secure(results["secure"]),
         ],
     )
 

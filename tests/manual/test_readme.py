@@ -1,0 +1,108 @@
+"""The README's Python lines run as printed, and save what the README claims."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache, partial
+from pathlib import Path
+
+import pytest
+import torch
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+from torch import nn
+
+from fl_lowrank.clients import CompressionMod, build_gradient_fn
+from fl_lowrank.tools.testing import LoopbackGrid
+from tests.support.digit_apps import X, Y, accuracy, sgd
+from tests.support.small_runs import partition_of
+
+README = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
+TWO_LINES, CHOICES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+NUM_CLIENTS, NUM_ROUNDS = 4, 8
+
+
+def build_model():
+    return nn.Sequential(nn.Linear(64, 1024), nn.ReLU(), nn.Linear(1024, 10))
+
+
+def load_data(context):
+    own = slice(partition_of(context), 1000, NUM_CLIENTS)
+    return X[own], Y[own]
+
+
+def compute_loss(model, message, context):
+    x, y = map(torch.from_numpy, load_data(context))
+    return nn.functional.cross_entropy(model(x), y)
+
+
+def federate(app, strategy):
+    """Return the accuracy, and the bytes of the uplink and of both directions."""
+
+    @app.train()
+    def train(message, context):
+        model = build_model()
+        model.load_state_dict(message.content["arrays"].to_torch_state_dict())
+        sgd(model, *load_data(context))
+        metrics = MetricRecord({"num-examples": 1})
+        content = {"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}
+        return Message(RecordDict(content), reply_to=message)
+
+    torch.manual_seed(0)
+    model, grid = build_model(), LoopbackGrid(app, NUM_CLIENTS)
+    result = strategy.start(grid, ArrayRecord(model.state_dict()), NUM_ROUNDS)
+    model.load_state_dict(result.arrays.to_torch_state_dict())
+    return accuracy(model), grid.bytes_up, grid.bytes_up + grid.bytes_down
+
+
+@cache
+def run_plain():
+    return federate(ClientApp(), FedAvg(fraction_evaluate=0.0))
+
+
+def run_two_lines():
+    names = {"ClientApp": ClientApp, "FedAvg": partial(FedAvg, fraction_evaluate=0.0)}
+    exec(TWO_LINES, names)
+    return names
+
+
+def measure_ratios(app, strategy):
+    """Return the uplink's and the total ratio of a run that is as accurate as plain."""
+    score, up, total = federate(app, strategy)
+    plain_score, plain_up, plain_total = run_plain()
+    assert score > max(plain_score - 0.02, 0.7)
+    return plain_up / up, plain_total / total
+
+
+def read_lowest_ratio(row):
+    """Return the lowest total ratio in a row of the README's results."""
+    return float(re.search(rf"\[{row}\].*?\*\*(\d+)", README)[1])
+
+
+def test_the_readme_is_short():
+    assert len(README.split()) < 850
+
+
+@pytest.mark.ci
+def test_each_printed_setting_saves_what_the_readme_claims():
+    names = run_two_lines()
+    _, default = measure_ratios(names["app"], names["strategy"])
+    assert default >= read_lowest_ratio("A short run")
+
+    found = []
+    for statement in ast.parse(CHOICES).body:
+        code = ast.unparse(statement)
+        if isinstance(statement, ast.Assign):
+            exec(code, names)
+            continue
+        app = run_two_lines()["app"]
+        if "importance" in code:
+            gradient = build_gradient_fn(build_model(), compute_loss)
+            app = ClientApp(mods=[CompressionMod(gradient=gradient)])
+        found.append(measure_ratios(app, eval(code, names)))
+    (_, precise), (_, compact), *families = found
+    assert read_lowest_ratio("Sensitive apps") <= precise < default < compact
+    assert len(families) == 3
+    assert all(uplink > 10 for uplink, _ in families)

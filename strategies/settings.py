@@ -120,6 +120,14 @@ class Settings:
     is_clipped: bool = False
     variates_downlink: Scheduled | None = None
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        uplink = state["uplink"]
+        # Releases before 0.13 did not store this field.
+        self.auto_uplink = state["has_clipping_defaults"] or (
+            uplink is not None and uplink.is_default
+        )
+        vars(self).update(state)
+
     @classmethod
     def parse(
         cls,

@@ -66,6 +66,12 @@ class Cause(Enum):
         "is part of the first model of a secure aggregation, and so is exact",
         Reason.INITIAL.rule.setting,
     )
+    SECURE_RESHAPED = (
+        Reason.SECURE,
+        "is exact, since the last secure sum had other shapes than the model, and so "
+        "would keep the downlink's error",
+        "return the shapes that were received, in their order",
+    )
     SECURE_PACKED = (
         Reason.SECURE,
         "is masked, and keeps all its bits: in a first round, as a scalar or exact "

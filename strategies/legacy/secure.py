@@ -16,9 +16,9 @@ from logging import INFO, WARNING
 from typing import Any
 
 from flwr.app import ConfigRecord, Message, RecordDict
-from flwr.common import FitRes
+from flwr.common import FitRes, Parameters
 
-from fl_lowrank.errors import WireError
+from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.flower.arrays import views_of
 from fl_lowrank.flower.coalescing import estimate_socket_bytes
 from fl_lowrank.flower.internals import log
@@ -35,7 +35,7 @@ from ..messaging.compressed_downlink import CompressedDownlink
 from ..reporting.envelopes import estimate_envelopes
 from ..reporting.value_sizes import measure_content
 from . import secure_ways as ways
-from .calls import Call, Calls, MaskedReply
+from .calls import Call, Calls, MaskedReply, copy_parameters
 from .secure_sum import Contribution, MissingBits, SecureRound, UnverifiedSum
 
 _SETUP, _COLLECT, _UNMASK = "setup", "collect_masked_vectors", "unmask"
@@ -78,6 +78,12 @@ _UNVERIFIED = (
     "Compressed changes the results, make Compressed the outermost wrapper, or set "
     'uplink="identity()", downlink=None'
 )
+_BYPASSED = (
+    "Compressed: expected the results of a secure aggregation in aggregate_fit, found "
+    "a new global model without that call. The results are meaningless until "
+    "Compressed has unwrapped them, so call its aggregate_fit in every round, or set "
+    'uplink="identity()", downlink=None'
+)
 
 
 class SecureAggregation:
@@ -96,6 +102,7 @@ class SecureAggregation:
         self._round: SecureRound | None = None
         self._last: ways.LastSum | None = None
         self._needs_full_width = False
+        self._global_model: Parameters | None = None  # until its round is aggregated
 
     @property
     def compresses(self) -> bool:
@@ -190,6 +197,8 @@ class SecureAggregation:
             # The mean of packed arrays would keep the downlink's error.
             run.outbox.exact_cause = Cause.SECURE_START
         else:
+            if ways.has_unmatched_arrays(model, self._last):
+                run.outbox.exact_cause = Cause.SECURE_RESHAPED
             if self._width is ways.Width.WINDOW and not self._needs_full_width:
                 round_.nmse = ways.select_target(run.state)
             windows = ways.choose_windows(
@@ -259,17 +268,31 @@ class SecureAggregation:
 
     # The end of a round
 
-    def end_calls(self, next_purpose: Purpose) -> None:
+    def check_global_model(self, parameters: Any) -> None:
+        """Raise `SettingError` if the app has used a sum that was never unwrapped.
+
+        After a halted round, the sum is not unwrapped either, but the model stays.
+        """
+        round_ = self._round
+        if round_ is None or not (round_.unmasked and round_.has_differences):
+            return
+        if copy_parameters(parameters) != self._global_model:
+            raise SettingError(_BYPASSED)
+
+    def end_calls(self, next_purpose: Purpose, parameters: Any) -> None:
         """End the calls of a round that was not aggregated, as after a halt."""
+        self.check_global_model(parameters)
         if self._round is not None:
             self.calls.run.outbox.exact_cause = None
             self.calls.end_round()
         if next_purpose == "train":  # after an evaluation, its sum could still arrive
             self._round = None
+            self._global_model = copy_parameters(parameters)
 
     def restore_sum(self, results: Any, proxies: Mapping[int, Any]) -> bool:
         """Give the results the true mean; return False if the round has none."""
         round_, self._round = self._round, None
+        self._global_model = None
         self.calls.run.outbox.exact_cause = None
         fits = _list_fit_results(results)
         if round_ is None or round_.plan is None:

@@ -144,6 +144,15 @@ def choose_windows(
     return tuple(windows)
 
 
+def has_unmatched_arrays(model: Arrays, last: LastSum) -> bool:
+    """Return whether the last sum had no match for a large array of the model."""
+    return any(
+        last.sizes.get(index, (None, None))[0] != x.shape
+        for index, x in enumerate(model.values())
+        if x.dtype.kind == "f" and x.size >= _MIN_WINDOWED_SIZE
+    )
+
+
 def plan_downlink(model: Arrays, last: LastSum) -> dict[str, ArrayPlan]:
     """Return the plans that the clients would report, if they could see their updates.
 

@@ -154,6 +154,7 @@ class LegacyStrategy(Strategy):
         """Let the inner strategy evaluate the global model on the server."""
         parameters = argument(args, kwargs, 1, "parameters")
         if (transport := self._transport) is not None:
+            transport.secure.check_global_model(parameters)
             transport.calls.note_global_model(parameters)  # perhaps from a client
             if argument(args, kwargs, 0, "server_round") == 0:  # Server.fit has begun
                 transport.rounds_before = self._last_round
@@ -241,7 +242,7 @@ class LegacyStrategy(Strategy):
         is_first = self._transport is None
         transport = self._enter(manager)
         calls = transport.calls
-        transport.secure.end_calls(purpose)
+        transport.secure.end_calls(purpose, parameters)
         if (
             transport.rounds_before  # the app calls Server.fit in a loop of its own
             or not self._samples_freely()

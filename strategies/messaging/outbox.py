@@ -52,11 +52,12 @@ class Outbox:
         Why models must arrive exactly for now, although no client has failed.
     """
 
+    exact_cause: Cause | None = None
+
     def __init__(self, state: RunState) -> None:
         self.state = state
         self.requests = RequestBuilder(state)
         self.num_nodes = 0
-        self.exact_cause: Cause | None = None
 
     def record_connected(self, nodes: Collection[int]) -> None:
         """Record which nodes are connected, and free what departed clients held."""

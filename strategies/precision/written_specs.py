@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from fl_lowrank.compressors import Waterfill
@@ -38,16 +38,18 @@ def warn_of_variates(
     """Warn of each direction that is less precise than control variates need."""
     needed = uplink.preset.protections.with_variates
     written = {}
-    if not uplink.is_default and not settings.is_clipped:
-        written["uplink"] = uplink.codec, needed.uplink
-    if settings.downlink is not None and not settings.has_default_downlink:
-        written["downlink"] = settings.downlink, needed.downlink
-    lossy, _ = split_lossy_and_exact(model, uplink.exact)
-    for name, (spec, remedy) in written.items():
+    if not settings.is_clipped:
+        written["uplink"] = uplink.codec, uplink.is_default, needed.uplink
+    if settings.downlink is not None:
+        has_auto = settings.has_default_downlink
+        written["downlink"] = settings.downlink, has_auto, needed.downlink
+    for name, (setting, has_auto, remedy) in written.items():
         text = _VARIATES.format(name)
         if advice.has_logged(text):
             continue
-        if _bound_error(spec.at(round_), lossy) > _bound_error(remedy, lossy):
+        spec = setting.at(round_)
+        arrays = _select_written(spec, model, uplink.exact, has_auto=has_auto)
+        if _bound_error(spec, arrays) > _bound_error(remedy, arrays):
             advice.warn_once(text, remedy)
 
 
@@ -55,15 +57,29 @@ def warn_of_absences(
     advice: Advice, settings: Settings, uplink: Uplink, model: Layout, round_: int
 ) -> None:
     """Warn of a biased uplink that relies on clients which rarely return."""
-    if uplink.is_default or settings.is_clipped or advice.has_logged(_ABSENCES):
+    if settings.is_clipped or advice.has_logged(_ABSENCES):
         return
-    lossy, _ = split_lossy_and_exact(model, uplink.exact)
-    of_preset = _bound_error(parse_scheduled(uplink.preset.uplink).at(round_), lossy)
+    spec = uplink.codec.at(round_)
+    arrays = _select_written(spec, model, uplink.exact, has_auto=uplink.is_default)
+    if not arrays:
+        return
+    of_preset = _bound_error(parse_scheduled(uplink.preset.uplink).at(round_), arrays)
     nmse = min(uplink.preset.protections.absence_nmse, of_preset)
-    guarantees = _list_guarantees(uplink.codec.at(round_), lossy)
+    guarantees = _list_guarantees(spec, arrays)
     biased = (found for found in guarantees if not isinstance(found, Unbiased))
     if max(map(_read_bound, biased), default=0.0) > nmse:
         advice.warn_once(_ABSENCES, Waterfill(nmse=nmse))
+
+
+def _select_written(
+    spec: str, model: Layout, exact: Sequence[str], *, has_auto: bool
+) -> Layout:
+    """Return the lossy arrays whose compressor the user has written."""
+    lossy, _ = split_lossy_and_exact(model, exact)
+    if not has_auto:
+        return lossy
+    codec = ModelCodec(spec)
+    return {name: x for name, x in lossy.items() if not codec.is_common(name)}
 
 
 def _bound_error(spec: str, layout: Layout) -> float:
@@ -73,6 +89,8 @@ def _bound_error(spec: str, layout: Layout) -> float:
 
 def _list_guarantees(spec: str, layout: Layout) -> Iterator[Guarantee]:
     """Yield each group's guarantee; a step counts with the error of its rounding."""
+    if not layout:
+        return
     for group in ModelCodec(spec).groups(layout):
         compressor = group.compressor
         if isinstance(compressor, Waterfill) and compressor.overall:

@@ -468,6 +468,33 @@ def test_a_sum_that_an_outer_wrapper_has_changed_is_discarded(outer, uplink, cap
     assert "fails verification" in warning
 
 
+def test_a_sum_that_has_bypassed_the_wrapper_ends_the_run():
+    class Bypassing(Compressed):
+        def aggregate_fit(self, server_round, results, failures):
+            if server_round == 1:
+                return super().aggregate_fit(server_round, results, failures)
+            return results[0][1].parameters, {}
+
+    inner = Recording(create_model())
+    with pytest.raises(SettingError, match="call its aggregate_fit in every round"):
+        federate(inner=inner, wrap=Bypassing)
+    assert len(inner.models) == 2  # nothing has evaluated the wrong sum
+
+
+def test_weights_that_return_in_other_places_are_sent_exactly():
+    class Prepending(Recording):
+        def aggregate_fit(self, *arguments):
+            mean, metrics = super().aggregate_fit(*arguments)
+            arrays = [self.models[0][0], *parameters_to_ndarrays(mean)]
+            return ndarrays_to_parameters(arrays), metrics
+
+    def work(arrays, client, round_):
+        return take_steps()(arrays[1:], client, round_)
+
+    inner = Prepending([np.ones((50, 60), np.float32), *create_model()])
+    assert federate(work, inner=inner).measure_error(3, index=1) < EXACT
+
+
 def test_packed_arrays_work_inside_an_outer_wrapper(caplog):
     settings = {"uplink": "identity()", "downlink": None, "seed": 0}
     ours = federate(

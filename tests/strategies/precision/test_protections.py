@@ -191,6 +191,8 @@ def test_clients_get_rules_without_auto():
         ({"uplink": VARIATES_UPLINK, "downlink": VARIATES_DOWNLINK}, []),
         ({"uplink": "f16()", "downlink": "waterfill(nmse=0.0001)"}, []),
         ({"uplink": "identity()", "downlink": True}, []),
+        ({"uplink": "*w: topk(fraction=0.01); *: auto"}, ["uplink"]),
+        ({"downlink": "*w: topk(fraction=0.01); *: auto"}, ["downlink"]),
     ],
 )
 def test_control_variates_warn_once_of_a_looser_spec_string(settings, warned):
@@ -219,6 +221,7 @@ class InTurn(FedAvg):
         ("waterfill(nmse=0.02)", 14, False),
         ("natural_stochastic()", 14, False),
         ("auto", 14, False),
+        ("w: topk(fraction=0.1); *: auto", 14, True),
     ],
 )
 def test_long_absences_warn_once_of_a_biased_spec_string(uplink, num_nodes, warns):
@@ -260,3 +263,13 @@ def test_an_uplink_that_release_0_12_has_pickled_finds_its_preset(make, preset):
             choose_targets(x, Observations(), round_) for x in (old, current)
         )
         assert found == expected
+
+
+def test_a_strategy_that_release_0_12_has_pickled_starts():
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
+    for name in "auto_uplink", "preset_name", "is_clipped", "variates_downlink":
+        del vars(strategy._run_settings)[name]
+    strategy = pickle.loads(pickle.dumps(strategy))
+    assert strategy._run_settings.auto_uplink
+    train(strategy)
+    assert strategy.ledger.round(2)["num_replies"] == 4

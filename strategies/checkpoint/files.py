@@ -15,6 +15,7 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.serialization import Packed, unpack_file
 from fl_lowrank.runtime.files import is_out_of_space, remove_leftovers, write_atomically
 
+from ..ledger import Ledger
 from .progress import TrainingProgress
 
 _ADVICE = "make room, or name another file with checkpoint="
@@ -118,17 +119,23 @@ def read_checkpoint(who: str, path: Path, part: str) -> dict[str, Any]:
 def read_for_resume(who: str, path: Path, part: str) -> dict[str, Any] | None:
     """Read a checkpoint as `read_checkpoint` does, and log where the run continues.
 
-    Return None if the checkpoint has no finished round. Such a file holds only the
-    initial model of a failed attempt, which must not replace that of the new run.
+    Return None if the checkpoint has neither a finished round nor an update. Such a
+    file holds only the initial model of a failed attempt, which must not replace that
+    of the new run.
     """
     state = read_checkpoint(who, path, part)
     round_ = state["progress"]["round"]
-    if round_ == 0:
+    # A custom loop may have saved after the replies of round 1, and before round 2.
+    if round_ == 0 and not _has_updates(Ledger.resumed(state["ledger"])):
         text = "%s: the checkpoint %s is from round 0, so a new run starts"
         log(INFO, text, who, path)
         return None
     log(INFO, "%s: resuming from the checkpoint %s, after round %s", who, path, round_)
     return state
+
+
+def _has_updates(ledger: Ledger) -> bool:
+    return any(row["num_replies"] > row["dropped"] for row in ledger.rounds())
 
 
 def read_progress(

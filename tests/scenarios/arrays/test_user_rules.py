@@ -137,7 +137,8 @@ def test_exact_arrays_are_lossless_and_personal_ones_stay_local() -> None:
     )
     assert not arrays["head"].numpy().any()
     assert size < 1
-    assert lines == []
+    # A head of zeros with the shape of w looks like control variates.
+    assert [line for line in lines if "like the control variates" not in line] == []
 
 
 def test_a_personal_layer_may_differ_in_shape_between_clients() -> None:

@@ -165,6 +165,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "max_bits": NUMBERS,
     "follows_absence": st.booleans(),
     "stateless_nmse": NUMBERS,
+    "asks_omitted_bits": st.booleans(),
 }
 
 

@@ -408,5 +408,6 @@ def test_several_models_are_compressed_in_one_message() -> None:
     separate, log = size({"a": one}, {"b": other})
     assert "send the models in one message" in log
     compressed, log = size({"a": one, "b": other})
-    assert not log
+    # The second model changes by its own size, and so looks like control variates.
+    assert all("like the control variates" in line for line in log.splitlines())
     assert compressed < separate / 10

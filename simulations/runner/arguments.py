@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -116,7 +117,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
         compared=experiment.compared,
         root=root,
         engine=found.engine,
-        num_jobs=found.num_jobs,
+        num_jobs=min(found.num_jobs, count_cores()),
         placements={d: place_clients(d, share, found.ray_address) for d in devices},
         ray_address=found.ray_address,
         resume=found.resume,
@@ -208,8 +209,11 @@ def _parser() -> argparse.ArgumentParser:
         default=_DEFAULT_EXPERIMENT,
         help="one of the experiments that are listed below (default: %(default)s)",
     )
-    jobs = "most parallel runs with --engine loopback; on GPUs, only as many as fit"
-    add_folder_flags(parser, count_cores(), jobs)
+    jobs = (
+        "most parallel runs with --engine loopback; only as many start as fit on the "
+        "GPUs, and on the cores that this process may use"
+    )
+    add_folder_flags(parser, os.cpu_count() or 1, jobs)
     parser.add_argument(
         "--num-clients",
         type=command.parse_int,

@@ -251,6 +251,6 @@ assert train(Compressed(FedAvg()), num_rounds=3).arrays
 print(*(name for name in sys.modules if name.startswith("fl_lowrank.")))
 """
     output = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True)
-    optional = r"research|(?<!tion\.)checks|moment|consensus|gossip|decentralised"
+    optional = r"research|(?<!incoming\.)checks|moment|consensus|gossip|decentralised"
     assert "fl_lowrank.plan.rules" in output.split()
     assert not [name for name in output.split() if re.search(optional, name)]

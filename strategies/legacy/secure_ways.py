@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fl_lowrank.compressors import F16
+from fl_lowrank.defaults import PRESETS
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import EF, ByName, Plain
 from fl_lowrank.legacy.windows import Ranges, SumSize, Window, choose_window
@@ -32,7 +33,6 @@ from ..settings import Settings
 _MIN_WINDOWED_SIZE = 1024
 #: A mean is close to the model if the update has at most this share of its square.
 _CLOSE_SHARE = 0.5
-_VARIATES_NMSE = 0.001
 #: The omitted bits are fetched if the rounding error exceeds either of these limits.
 _MAX_NMSE, _MAX_NMSE_FACTOR = 0.3, 10.0
 #: Random signs give a run this much longer than log2(size) in one of 500 arrays.
@@ -111,9 +111,8 @@ def select_width(settings: Settings) -> Width:
 
 def select_target(state: RunState) -> float:
     """Return the NMSE of a window, relative to the last sum."""
-    if state.precision.has_variates:
-        return _VARIATES_NMSE
-    return state.uplink.preset.protections.window_nmse
+    preset = PRESETS["precise"] if state.precision.has_variates else state.uplink.preset
+    return preset.protections.window_nmse
 
 
 def is_too_coarse(size: SumSize, nmse: float) -> bool:
@@ -156,8 +155,8 @@ def has_unmatched_arrays(model: Arrays, last: LastSum) -> bool:
 def plan_downlink(model: Arrays, last: LastSum) -> dict[str, ArrayPlan]:
     """Return the plans that the clients would report, if they could see their updates.
 
-    The server adds the differences to its own arrays. Where clients compute values
-    anew, such as counts or thresholds, the downlink's error would enter the mean.
+    The server adds the differences to its own arrays. Where clients recompute values,
+    such as counts or thresholds, the downlink's error would enter the mean.
     """
     plans = {}
     for name, x in model.items():

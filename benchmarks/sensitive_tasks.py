@@ -67,7 +67,7 @@ def load_inverted_images(task: Task, seed: int) -> tuple[Dataset, Sequence[Indic
 def build_cosine_adamw(
     parameters: list[nn.Parameter], round_: int
 ) -> torch.optim.Optimizer:
-    """Return AdamW, whose rate falls to a hundredth along a cosine over the rounds."""
+    """Return AdamW with a cosine schedule that ends at 1% of the learning rate."""
     factor = 0.51 + 0.5 * math.cos(math.pi * round_ / _ADAPTER_ROUNDS)
     return torch.optim.AdamW(parameters, 0.003 * factor, fused=True)
 

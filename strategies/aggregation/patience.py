@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from flwr.app import (
-    Message,
-)
+from flwr.app import Message
 
 from fl_lowrank.errors import ProtocolError
 

@@ -9,10 +9,7 @@ from logging import INFO
 from typing import Any
 
 import numpy as np
-from flwr.app import (
-    ArrayRecord,
-    MetricRecord,
-)
+from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import Result
 from numpy.typing import NDArray
 

@@ -104,6 +104,7 @@ def test_model_and_generators_stay_as_they_were(fails):
     model.norm.eval()
     before = copy.deepcopy(model)
     gradients = {x: x.grad.clone() for x in model.parameters() if x.grad is not None}
+    # The helper must restore NumPy's global generator, so the test uses the legacy API.
     states = random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
 
     def disturb(model, message, context):

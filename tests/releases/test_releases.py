@@ -40,6 +40,7 @@ RELEASES = {
     "fdc20b1": ["message", "legacy"],
     "4c0c2ec": ["message", "legacy"],
     "7caf1d5": ["message", "legacy"],
+    "3f4beb4": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -172,6 +173,8 @@ def test_old_and_new_releases_train_together(
         mark_case("4c0c2ec", "message", 50_000),
         mark_case("7caf1d5", "legacy", None),
         mark_case("7caf1d5", "message", 50_000),
+        mark_case("3f4beb4", "legacy", None),
+        mark_case("3f4beb4", "message", 50_000),
     ],
     indirect=["old"],
 )

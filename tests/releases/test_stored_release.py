@@ -14,10 +14,7 @@ from tests.releases import names, store
 from tests.releases.app import NUM_CLIENTS, distance
 
 #: The changes since the stored release that the changelog announces.
-ANNOUNCED = {
-    f"fl_lowrank.strategies:{name}: the default of seed was 0, and is None"
-    for name in ("Compressed", "CompressedGrid")
-}
+ANNOUNCED = set()
 
 
 def list_changes(released):

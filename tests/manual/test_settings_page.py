@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from fl_lowrank.strategies import Ledger
-from tests.settings_page import DOCUMENTED, PAGE, entries, parameters, render
+from tests.manual.settings_page import DOCUMENTED, PAGE, entries, parameters, render
 
 
 def test_the_page_matches_the_docstrings() -> None:
     assert PAGE.read_text(encoding="utf-8") == render(), (
-        "regenerate docs/settings.md with python -m tests.settings_page"
+        "regenerate docs/settings.md with python -m tests.manual.settings_page"
     )
 
 

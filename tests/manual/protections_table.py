@@ -1,4 +1,4 @@
-"""Write the table of docs/tuning.md: ``python -m tests.protections_table``."""
+"""Write the table of docs/tuning.md: ``python -m tests.manual.protections_table``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fl_lowrank.downlink.precision import REFACTORED_NMSE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
-PAGE = Path(__file__).parents[1] / "docs" / "tuning.md"
+PAGE = Path(__file__).parents[2] / "docs" / "tuning.md"
 _TABLE = re.compile(r"^(<!-- protections.*-->\n)(?:\|.*\n)*", re.MULTILINE)
 
 

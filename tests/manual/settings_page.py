@@ -1,4 +1,4 @@
-"""Generate docs/settings.md from docstrings: ``python -m tests.settings_page``."""
+"""Generate docs/settings.md: ``python -m tests.manual.settings_page``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fl_lowrank import defaults
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
 
-PAGE = Path(__file__).parents[1] / "docs" / "settings.md"
+PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
 #: The classes and methods whose parameters the page lists.
 DOCUMENTED: tuple[Callable[..., Any], ...] = (
     Compressed,
@@ -23,7 +23,7 @@ DOCUMENTED: tuple[Callable[..., Any], ...] = (
 )
 
 _INTRODUCTION = """\
-<!-- Generated from the docstrings by `python -m tests.settings_page`. Do not edit. -->
+<!-- Generated from the docstrings by `python -m tests.manual.settings_page`. -->
 
 # Settings and metrics
 

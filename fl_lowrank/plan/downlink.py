@@ -12,6 +12,7 @@ import numpy as np
 
 from ..capabilities import CURRENT_PEER, Capabilities
 from ..sampling import Arrays, Entries, sample_entries
+from .causes import Cause
 from .facts import DownlinkFacts, NameFacts, Patterns
 from .findings import Finding, identify_arrays, is_same_array, select_valid
 from .relations import find_companions
@@ -69,12 +70,20 @@ class DownlinkPlanner:
         The reasons of the last plans that depended on values.
     reports : dict
         The clients' last report about each array.
+    exact_causes : Mapping, optional
+        Under secure aggregation, where clients report nothing: why some arrays of the
+        next model must arrive exactly.
     """
 
     reads_values: bool = True
     findings: dict[str, Finding] = field(default_factory=dict)
     reports: dict[str, Report] = field(default_factory=dict)
+    exact_causes: Mapping[str, Cause] | None = None
     _votes: dict[str, _Votes] = field(default_factory=dict)
+
+    def get_exact_cause(self, name: str) -> Cause | None:
+        """Return why secure aggregation needs an array exactly, if it does."""
+        return self.exact_causes.get(name) if self.exact_causes else None
 
     def record_reply(
         self, plans: Mapping[str, ArrayPlan], identities: Mapping[str, int]
@@ -151,6 +160,9 @@ class DownlinkPlanner:
             )
             for name in model
         }
+        for name, plan in plans.items():
+            if plan.is_lossy and (cause := self.get_exact_cause(name)):
+                plans[name] = ArrayPlan(Mode.LOSSLESS, cause.reason, name)
         self.remember(plans, model)
         return plans
 

@@ -660,3 +660,13 @@ METRIC_KEYS = frozenset(
     Ledger(moments={0: dict.fromkeys(_MOMENTS, 0)}, errors={0: (0.0, 1)}).round(0)
 )
 _LOGGED_KEYS = ("bytes_up", "bytes_up_dense")
+#: The keys that include a round's evaluation, and so grow after its aggregation.
+KEYS_WITH_EVALUATION = frozenset(
+    (
+        "bytes_up_evaluate",
+        "bytes_down_evaluate",
+        "bytes_down_dense",
+        "bytes_up_socket",
+        "bytes_down_socket",
+    )
+)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from logging import INFO
 from typing import Any
@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from fl_lowrank.flower.internals import log
 
-from ..ledger import METRIC_KEYS, select_logged_metrics
+from ..ledger import KEYS_WITH_EVALUATION, METRIC_KEYS, Ledger, select_logged_metrics
 
 _TABLES = (
     "train_metrics_clientapp",
@@ -80,6 +80,20 @@ class TrainingProgress:
             log(INFO, text, select_logged_metrics(metrics, self.app_keys))
             self.result.train_metrics_clientapp[round_] = metrics
 
+    def update_byte_counts(self, ledger: Ledger, rounds: Iterable[int]) -> None:
+        """Update the byte counts in the training metrics of rounds from the ledger.
+
+        The metrics are recorded at the aggregation, before the clients evaluate.
+        """
+        for round_ in rounds:
+            metrics = self.result.train_metrics_clientapp.get(round_)
+            if metrics is None:
+                continue
+            totals = self.omit_app_keys(ledger.round(round_))
+            for key in KEYS_WITH_EVALUATION.intersection(metrics, totals):
+                metrics[key] = totals[key]
+            self._lines.get("train_metrics_clientapp", {}).pop(round_, None)
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
@@ -93,7 +107,7 @@ class TrainingProgress:
         }
 
     def _serialize_table(self, table: str) -> NDArray[np.uint8]:
-        """Return a metrics table as JSON lines; each round is serialized only once."""
+        """Return a metrics table as JSON lines; the line of each round is cached."""
         lines = self._lines.setdefault(table, {})
         for round_, metrics in getattr(self.result, table).items():
             if round_ not in lines:

@@ -6,7 +6,7 @@ Unlike Flower's loop, it can resume from a checkpoint, and stop early.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from logging import INFO, WARNING
 from typing import TypeAlias
@@ -26,7 +26,7 @@ from fl_lowrank.runtime.default_device import device_of_app
 # Strategies that were pickled before release 0.13 look for this class here.
 from ..aggregation.patience import Patience as Patience
 from ..checkpoint.progress import TrainingProgress
-from ..ledger import select_logged_metrics
+from ..ledger import Ledger, select_logged_metrics
 from ..nodes.server_errors import retry_on_server_errors
 from ..nodes.waiting import ReplyCollector
 
@@ -106,6 +106,7 @@ def run_rounds(
     save: Callable[[], None],
     *,
     overlaps: Callable[[], bool] = lambda: False,
+    ledger: Ledger | None = None,
 ) -> Result:
     """Train and evaluate round by round, as Flower's ``Strategy.start`` does.
 
@@ -125,6 +126,9 @@ def run_rounds(
         Returns whether the next round's train messages may be sent before the clients
         have evaluated the last model. This saves latency; the strategy then receives
         the evaluations after it has configured the next round.
+    ledger : Ledger, optional
+        The source of the byte counts in the strategy's training metrics. The loop
+        updates those counts when the clients have evaluated a round.
     """
     begin = time.monotonic()
     result = progress.result
@@ -168,8 +172,13 @@ def run_rounds(
             result.evaluate_metrics_clientapp[progress.round] = metrics
         return updates
 
+    def update_byte_counts(rounds: Iterable[int]) -> None:
+        if ledger is not None:
+            progress.update_byte_counts(ledger, rounds)
+
     if not progress.is_evaluated:
         evaluate()
+    update_byte_counts(result.train_metrics_clientapp)  # the rounds before a resume
     for round_ in plan.rounds_left(progress):
         log(INFO, "")
         log(INFO, "[ROUND %s/%s]", round_, plan.num_rounds)
@@ -186,10 +195,12 @@ def run_rounds(
         progress.is_evaluated = False
         save()
         evaluate()
+        update_byte_counts([round_])
         if plan.should_stop_after(round_, result):
             break
     if evaluating is not None:
         receive_replies()
+    update_byte_counts(result.train_metrics_clientapp)  # overlapped evaluations
     progress.is_evaluated = True
     save()
     log(INFO, "")

@@ -2,52 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 from flwr.app import Context, Message
 from torch import Tensor, nn
+from torch.autograd.function import BackwardCFunction
 
 from fl_lowrank.errors import InputError, SettingError, require_kind
 from fl_lowrank.initial_model import LOADING, restore_generators
-from fl_lowrank.research.importance.solver import format_names
 
 from .importance import GradientFn
+from .model_tensors import match_tensors, parse_names, view_as_real
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 #: Takes the model, the request and the context; returns a loss, or yields several.
 LossFn: TypeAlias = Callable[[ModuleT, Message, Context], Tensor | Iterable[Tensor]]
+#: A module, the name of one of its parameters or buffers, and that tensor.
+_Attribute: TypeAlias = tuple[nn.Module, str, Tensor]
 
 
-def build_gradient_fn(model: ModuleT, loss_fn: LossFn[ModuleT]) -> GradientFn:
+def build_gradient_fn(
+    model: ModuleT, loss_fn: LossFn[ModuleT], *, names: Iterable[str] | None = None
+) -> GradientFn:
     """Return the ``gradient`` argument of `CompressionMod` or `CompressedClient`.
 
     The returned function loads the arrays into ``model``, and differentiates the loss
     on the model's device, in its dtype and in its current training mode. Frozen layers
     and buffers get no gradient. The function then restores the model's values and
     modes, and the global random generators, so that all calls for one update see the
-    same shuffling and dropout. The ``grad`` attributes are not used.
+    same shuffling and dropout. The ``grad`` attributes keep their values.
 
     Parameters
     ----------
     model : torch.nn.Module
         The model that the client trains, or another instance of it. Named arrays are
-        matched with its ``state_dict()``, and may be a part of it. A list of arrays, as
-        in the legacy API, must follow ``state_dict()``, ``parameters()`` or the
-        trainable parameters.
+        matched with its ``state_dict()`` or with peft's ``get_peft_model_state_dict``,
+        and may be a part of either. A list of arrays, as in the legacy API, must follow
+        one of these two, ``parameters()``, the trainable parameters, or ``names``.
     loss_fn : callable
         ``loss_fn(model, message, context)`` returns the local loss as a scalar tensor.
         It may instead yield one loss for each batch. Their gradients are then summed on
         the CPU, so the device holds one batch at a time, as in training.
+    names : iterable of str, optional
+        The ``state_dict()`` names of the exchanged arrays, in their order. Pass them if
+        the client exchanges a part of the model as a list, or renames the arrays.
 
     Raises
     ------
     SettingError
-        If ``model`` is not a module, or ``loss_fn`` is not callable.
+        If ``model`` is not a module, ``loss_fn`` is not callable, or ``names`` has a
+        name that is repeated or that the model lacks.
 
     Examples
     --------
@@ -67,7 +76,9 @@ def build_gradient_fn(model: ModuleT, loss_fn: LossFn[ModuleT]) -> GradientFn:
             "lambda model, message, context: criterion(model(x), y)"
         )
         raise SettingError(msg)
-    return partial(_compute_gradients, model, loss_fn)  # Ray must be able to pickle it
+    listed = None if names is None else parse_names(model, names)
+    # Ray must be able to pickle the function.
+    return partial(_compute_gradients, model, loss_fn, names=listed)
 
 
 def _compute_gradients(
@@ -76,73 +87,41 @@ def _compute_gradients(
     arrays: Mapping[str, Tensor],
     message: Message,
     context: Context,
+    *,
+    names: Sequence[str] | None = None,
 ) -> dict[str, Tensor]:
     """Return the gradients of the loss at ``arrays``, by their names, on the CPU."""
     # Clients in threads share the generators, and may share the model.
-    with LOADING, torch.inference_mode(False), torch.enable_grad():
-        tensors = _match_tensors(model, arrays)
+    with (
+        LOADING,
+        torch.inference_mode(False),
+        torch.enable_grad(),
+        _make_writable(model),
+    ):
+        tensors = match_tensors(model, arrays, names)
         trainable = list(dict.fromkeys(x for x in tensors.values() if x.requires_grad))
         with _fork_generators(model), _restore_model(model, tensors.values()):
             with torch.no_grad():
                 for name, x in tensors.items():
-                    _as_real(x).copy_(arrays[name].reshape(_as_real(x).shape))
-            sums = _sum_gradients(loss_fn(model, message, context), trainable)
+                    target = view_as_real(x)
+                    target.copy_(arrays[name].reshape(target.shape))
+            sums = _sum_gradients(model, loss_fn(model, message, context), trainable)
     return {
-        name: _as_real(sums[x]).reshape(arrays[name].shape)
+        name: view_as_real(sums[x]).reshape(arrays[name].shape)
         for name, x in tensors.items()
         if x in sums
     }
 
 
-def _match_tensors(model: nn.Module, arrays: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return the model's tensor for each array that belongs to the model."""
-    state = model.state_dict(keep_vars=True)
-    state = {name: x for name, x in state.items() if isinstance(x, Tensor)}
-    is_list = any(name.isdigit() and name not in state for name in arrays)
-    if is_list:
-        trainable = [x for x in model.parameters() if x.requires_grad]
-        orders = [*state.values()], [*model.parameters()], trainable
-        # Other arrays, such as control variates, may follow those of the model.
-        candidates = [
-            dict(zip(arrays, order, strict=False))
-            for order in orders
-            if len(order) <= len(arrays)
-        ]
-    else:
-        candidates = [{name: state[name] for name in arrays if name in state}]
-    for tensors in candidates:
-        if tensors and all(_has_shape(x, arrays[n]) for n, x in tensors.items()):
-            return tensors
-    msg = (
-        f"build_gradient_fn: expected the model's arrays {_describe(state)}, found "
-        f"{_describe(arrays)}; pass the model whose state_dict() the client exchanges"
-    )
-    raise InputError(msg)
-
-
-def _has_shape(x: Tensor, array: Tensor) -> bool:
-    """Return whether an array fits a tensor; apps also send scalars as vectors."""
-    return _as_real(x).shape == array.shape or x.numel() == array.numel() == 1
-
-
-def _describe(tensors: Mapping[str, Tensor]) -> str:
-    return format_names(f"{name} {list(x.shape)}" for name, x in tensors.items())
-
-
-def _as_real(x: Tensor) -> Tensor:
-    """View complex numbers as pairs of reals, which is how the mod passes them."""
-    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
-
-
 def _sum_gradients(
-    losses: Tensor | Iterable[Tensor], parameters: list[Tensor]
+    model: nn.Module, losses: Tensor | Iterable[Tensor], parameters: list[Tensor]
 ) -> dict[Tensor, Tensor]:
     """Return the summed gradient of each parameter on which a loss depends."""
     if isinstance(losses, Tensor) or not isinstance(losses, Iterable):
         losses = [losses]
     sums = dict[Tensor, Tensor]()
     for loss in losses:
-        _add_gradients(loss, parameters, sums)
+        _add_gradients(model, loss, parameters, sums)
     if not sums:
         msg = (
             "build_gradient_fn: expected a loss that depends on the model's trainable "
@@ -154,7 +133,7 @@ def _sum_gradients(
 
 
 def _add_gradients(
-    loss: object, parameters: list[Tensor], sums: dict[Tensor, Tensor]
+    model: nn.Module, loss: object, parameters: list[Tensor], sums: dict[Tensor, Tensor]
 ) -> None:
     """Add one loss's gradients to ``sums``; their device memory is freed on return."""
     if not isinstance(loss, Tensor) or loss.numel() != 1:
@@ -168,8 +147,7 @@ def _add_gradients(
         raise InputError(msg)
     if not (parameters and loss.requires_grad):
         return
-    computed = torch.autograd.grad(loss, parameters, allow_unused=True)
-    gradients = list[Tensor | None](computed)  # PyTorch's annotation omits None
+    gradients = _differentiate_loss(model, loss, parameters)
     for x, gradient in zip(parameters, gradients, strict=True):
         if gradient is None:
             continue
@@ -177,6 +155,86 @@ def _add_gradients(
             dtype = torch.promote_types(x.dtype, torch.float32)
             sums[x] = torch.zeros(x.shape, dtype=dtype, device="cpu")
         sums[x] += gradient.cpu()
+
+
+def _differentiate_loss(
+    model: nn.Module, loss: Tensor, parameters: list[Tensor]
+) -> Sequence[Tensor | None]:
+    """Return the gradient of each parameter, and leave all ``grad`` attributes alone.
+
+    A custom autograd function may hide layers from ``autograd.grad``, as reentrant
+    checkpointing does. Only such a loss gets a full backward pass, since that pass also
+    differentiates the other parameters, and runs their hooks.
+    """
+    nodes = _collect_nodes(loss)
+    if not any(isinstance(node, BackwardCFunction) for node in nodes):
+        return torch.autograd.grad(loss, parameters, allow_unused=True)
+    leaves = [node.variable for node in nodes if hasattr(node, "variable")]
+    before = {x: x.grad for x in chain(parameters, model.parameters(), leaves)}
+    try:
+        for x in before:
+            x.grad = None
+        torch.autograd.backward(loss)
+        return [x.grad for x in parameters]
+    finally:
+        for x, gradient in before.items():
+            x.grad = gradient
+
+
+def _collect_nodes(loss: Tensor) -> set[Any]:
+    """Return the nodes of a loss's autograd graph."""
+    nodes = set()
+    pending = [loss.grad_fn]
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            pending += [source for source, _ in node.next_functions]
+    return nodes
+
+
+@contextmanager
+def _make_writable(model: nn.Module) -> Iterator[None]:
+    """Replace a model's read-only tensors by ordinary copies during a block."""
+    originals = [entry for entry in _list_attributes(model) if _is_read_only(entry[2])]
+    copies = dict[Tensor, Tensor]()  # tied tensors share one copy
+    try:
+        for module, name, x in originals:
+            copy = x.detach().clone()
+            if isinstance(x, nn.Parameter):
+                copy = nn.Parameter(copy, x.requires_grad)
+            setattr(module, name, copies.setdefault(x, copy))
+        yield
+    finally:
+        _restore_attributes(originals)
+
+
+def _is_read_only(x: Tensor) -> bool:
+    """Return whether a tensor is expanded, or was created in inference mode."""
+    return x.is_inference() or (x.layout == torch.strided and 0 in x.stride())
+
+
+def _list_attributes(model: nn.Module) -> list[_Attribute]:
+    """Return each initialized parameter and buffer, with its module and its name."""
+    return [
+        (module, name, x)
+        for module in model.modules()
+        for list_tensors in (module.named_parameters, module.named_buffers)
+        for name, x in list_tensors(recurse=False, remove_duplicate=False)
+        if not nn.parameter.is_lazy(x)
+    ]
+
+
+def _restore_attributes(attributes: Iterable[_Attribute]) -> None:
+    """Put back the tensors that have been replaced.
+
+    A replacement of another shape is a grown cache, and stays. A module may also rely
+    on the dtype and the device of a replacement.
+    """
+    for module, name, x in attributes:
+        current = getattr(module, name, None)
+        if current is not None and current is not x and current.shape == x.shape:
+            setattr(module, name, x.to(current))
 
 
 @contextmanager
@@ -198,17 +256,14 @@ def _restore_model(model: nn.Module, loaded: Iterable[Tensor]) -> Iterator[None]
     The copies are kept on the CPU, since the device may have no room for them.
     """
     modes = {module: module.training for module in model.modules()}
-    buffers = dict(model.named_buffers())
-    copies = {x: x.detach().to("cpu", copy=True) for x in {*loaded, *buffers.values()}}
+    attributes = _list_attributes(model)
+    copies = {x: x.detach().to("cpu", copy=True) for x in {*loaded, *model.buffers()}}
     try:
         yield
     finally:
         for module, is_training in modes.items():
             module.training = is_training
-        # A module may have replaced a buffer. One of another shape is a grown cache.
-        for name, x in model.named_buffers():
-            if name in buffers and x.shape == buffers[name].shape:
-                copies[x] = copies[buffers[name]]
         with torch.no_grad():
             for x, copy in copies.items():
                 x.copy_(copy)
+        _restore_attributes(attributes)

@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from fl_lowrank.clients import build_gradient_fn
@@ -184,6 +185,73 @@ def test_sparse_and_complex_gradients_are_dense_and_real():
     model, pairs = nn.Linear(2, 1, False, dtype=torch.cfloat), torch.randn(1, 2, 2)
     found = call(model, {"weight": pairs}, lambda m, *_: m.weight.abs().square().sum())
     torch.testing.assert_close(found["weight"], 2 * pairs)
+
+
+@pytest.mark.parametrize("is_reentrant", [True, False])
+@pytest.mark.parametrize("index", [0, 1])
+def test_checkpointed_layers_have_gradients(index, is_reentrant):
+    model, teacher = nn.Sequential(nn.Linear(6, 6), nn.Linear(6, 6)), nn.Linear(6, 6)
+
+    def distill(model, *_):
+        x = X.clone().requires_grad_()
+        for i, layer in enumerate(model):
+            x = (
+                checkpoint(layer, x, use_reentrant=is_reentrant)
+                if i == index
+                else layer(x)
+            )
+        return (x - teacher(X)).square().mean()
+
+    model[index].weight.grad = torch.ones(6, 6)
+    weights = {n: x for n, x in model.state_dict().items() if "weight" in n}
+    found = call(model, weights, lambda m, *_: (distill(m) / 2 for _ in range(2)))
+    assert torch.equal(model[index].weight.grad, torch.ones(6, 6))
+    assert model[index].bias.grad is teacher.weight.grad is None
+    expected = differentiate(model, distill)
+    torch.testing.assert_close(found, {name: expected[name] for name in weights})
+
+
+def test_an_optimizer_in_the_backward_pass_takes_no_step():
+    model, steps = Net(), []
+    model.head.bias.register_post_accumulate_grad_hook(steps.append)
+    assert "head.bias" in call(model, model.state_dict())
+    assert not steps
+
+
+@pytest.mark.parametrize("is_exchanged", [True, False])
+@pytest.mark.parametrize("kind", ["expanded", "inference"])
+def test_buffers_may_be_read_only(kind, is_exchanged):
+    model, other = Net(), Net(seed=1)
+    with torch.inference_mode(kind == "inference"):
+        scale = torch.ones(1).expand(6) if kind == "expanded" else torch.ones(6)
+    model.register_buffer("scale", scale, persistent=is_exchanged)
+    if not is_exchanged:
+        other.register_buffer("scale", torch.ones(6), persistent=False)
+    torch.testing.assert_close(call(model, other.state_dict()), differentiate(other))
+    assert model.scale is scale
+    assert torch.equal(scale, torch.ones(6))
+    assert ("scale" in model.state_dict()) == is_exchanged
+
+
+def test_a_model_may_have_been_built_in_inference_mode():
+    other = Net(seed=1)
+    with torch.inference_mode():
+        model = Net()
+    before = [*map(id, model.parameters())]
+    torch.testing.assert_close(call(model, other.state_dict()), differentiate(other))
+    assert [*map(id, model.parameters())] == before
+
+
+@pytest.mark.parametrize(("size", "expected"), [(2, [0, 0]), (3, [1, 1, 1])])
+def test_a_replaced_buffer_is_restored_unless_it_has_grown(size, expected):
+    def fill_cache(model, *_):
+        model.cache = torch.ones(1).expand(size)
+        return compute_loss(model)
+
+    model = Net()
+    model.register_buffer("cache", torch.zeros(1).expand(2), persistent=False)
+    call(model, model.state_dict(), fill_cache)
+    assert model.cache.tolist() == expected
 
 
 def test_threads_may_share_a_function_that_was_pickled():

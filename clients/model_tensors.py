@@ -1,0 +1,165 @@
+"""Finds the tensors of a PyTorch model that belong to the arrays of a message."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from logging import WARNING
+from statistics import fmean
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fl_lowrank.errors import InputError, SettingError, log
+from fl_lowrank.research.importance.solver import format_names
+
+_ADVICE = "pass names=[...] with the state_dict() name of each array, in their order"
+_UNMATCHED = (
+    "build_gradient_fn: the arrays %s get no gradient, because the model has no "
+    "tensors with their names. If they are parameters of the model, %s"
+)
+
+
+def parse_names(model: nn.Module, names: object) -> tuple[str, ...]:
+    """Return ``names=`` as a tuple; raise `SettingError` unless the model has each."""
+    if isinstance(names, str | set | frozenset) or not isinstance(names, Iterable):
+        msg = (
+            "build_gradient_fn: expected names to be a list, found a "
+            f"{type(names).__name__}; {_ADVICE}"
+        )
+        raise SettingError(msg)
+    listed = tuple(map(str, names))
+    known = _read_state(model) | _read_adapter(model)
+    invalid = [n for n, count in Counter(listed).items() if count > 1 or n not in known]
+    if invalid or not listed:
+        msg = (
+            f"build_gradient_fn: expected distinct names among {format_names(known)}, "
+            f"found {format_names(invalid)}; {_ADVICE}"
+        )
+        raise SettingError(msg)
+    return listed
+
+
+def match_tensors(
+    model: nn.Module, arrays: Mapping[str, Tensor], names: Sequence[str] | None
+) -> dict[str, Tensor]:
+    """Return the model's tensor for each array that belongs to the model.
+
+    Raises
+    ------
+    InputError
+        If no array belongs to the model, or if their shapes differ from the model's.
+    """
+    expected = _read_state(model)
+    if names is None:
+        candidates = list(_list_candidates(model, expected, arrays))
+    else:
+        known = _read_adapter(model) | expected
+        expected = {name: known[name] for name in names}
+        candidates = [expected]
+        if not expected.keys() <= arrays.keys():
+            candidates = [_match_by_position(arrays, [*expected.values()])]
+    for tensors in candidates:
+        if tensors and all(_has_shape(x, arrays[n]) for n, x in tensors.items()):
+            if names is None:
+                _report_unmatched(model, arrays, tensors)
+            return tensors
+    msg = (
+        f"build_gradient_fn: expected the model's arrays {_describe(expected)}, found "
+        f"{_describe(arrays)}; pass the model whose state_dict() the client exchanges. "
+        f"If the client renames the arrays, or sends a part as a list, {_ADVICE}"
+    )
+    raise InputError(msg)
+
+
+def view_as_real(x: Tensor) -> Tensor:
+    """View complex numbers as pairs of reals, which is how the mod passes them."""
+    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
+
+
+def _list_candidates(
+    model: nn.Module, state: dict[str, Tensor], arrays: Mapping[str, Tensor]
+) -> Iterator[dict[str, Tensor]]:
+    """Yield the usual ways in which clients assign arrays to a model's tensors."""
+    adapter = {} if arrays.keys() <= state.keys() else _read_adapter(model)
+    is_list = any(name.isdigit() and name not in state for name in arrays)
+    if is_list:
+        trainable = [x for x in model.parameters() if x.requires_grad]
+        for order in state.values(), model.parameters(), trainable, adapter.values():
+            yield _match_by_position(arrays, list(order))
+    else:
+        known = adapter | state
+        yield {name: known[name] for name in arrays if name in known}
+
+
+def _match_by_position(
+    arrays: Mapping[str, Tensor], tensors: Sequence[Tensor]
+) -> dict[str, Tensor]:
+    """Match the first arrays; others, such as control variates, may follow them."""
+    if len(arrays) < len(tensors):
+        return {}
+    return dict(zip(arrays, tensors, strict=False))
+
+
+def _read_state(model: nn.Module) -> dict[str, Tensor]:
+    state = model.state_dict(keep_vars=True)
+    return {name: x for name, x in state.items() if isinstance(x, Tensor)}
+
+
+def _read_adapter(model: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors of a peft adapter, named as by ``get_peft_model_state_dict``.
+
+    These names do not tell adapters apart, so the one that is being trained is chosen.
+    Among several, the first has precedence.
+    """
+    peft = sys.modules.get("peft")  # an app with adapters has imported it
+    owner: Any = next((m for m in model.modules() if hasattr(m, "peft_config")), None)
+    if peft is None or owner is None:
+        return {}
+    state = _read_state(owner)
+    tensors = set(state.values())
+    adapters = []
+    for adapter, config in owner.peft_config.items():
+        # Embeddings keep their names, and peft would query the Hub about them.
+        named = peft.get_peft_model_state_dict(
+            owner, dict(state), adapter, save_embedding_layers=False
+        )
+        if config.is_prompt_learning:  # peft returns a copy of the prompt
+            prompt = f"prompt_encoder.{adapter}.embedding.weight"
+            named["prompt_embeddings"] = state.get(prompt)
+        adapters.append({name: x for name, x in named.items() if x in tensors})
+    return max(filter(None, adapters), key=_compute_trainable_share, default={})
+
+
+def _compute_trainable_share(tensors: Mapping[str, Tensor]) -> float:
+    return fmean(x.requires_grad for x in tensors.values())
+
+
+def _report_unmatched(
+    model: nn.Module, arrays: Mapping[str, Tensor], tensors: Mapping[str, Tensor]
+) -> None:
+    """Warn about arrays without a tensor that fit a parameter without an array."""
+    others = set(model.parameters()).difference(tensors.values())
+    shapes = {
+        x.shape for x in others if x.requires_grad and not nn.parameter.is_lazy(x)
+    }
+    unmatched = [n for n, x in arrays.items() if n not in tensors and x.shape in shapes]
+    if unmatched:
+        _warn_once(format_names(unmatched))
+
+
+@lru_cache(maxsize=16)
+def _warn_once(unmatched: str) -> None:
+    log(WARNING, _UNMATCHED, unmatched, _ADVICE)
+
+
+def _has_shape(x: Tensor, array: Tensor) -> bool:
+    """Return whether an array fits a tensor; apps also send scalars as vectors."""
+    return view_as_real(x).shape == array.shape or x.numel() == array.numel() == 1
+
+
+def _describe(tensors: Mapping[str, Tensor]) -> str:
+    return format_names(f"{name} {list(x.shape)}" for name, x in tensors.items())

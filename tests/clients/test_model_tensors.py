@@ -1,0 +1,122 @@
+"""`build_gradient_fn` finds the tensors of parts, renamed arrays and peft adapters."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from fl_lowrank.clients import build_gradient_fn
+from fl_lowrank.errors import InputError, SettingError
+
+X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
+TOKENS = torch.arange(12).reshape(2, 6)
+NAMES = ["2.weight", "0.weight"]
+
+
+def build_model():
+    torch.manual_seed(0)
+    return nn.Sequential(*(nn.Linear(4, 4) for _ in range(3)))
+
+
+def compute_loss(model, *_):
+    return model(X).square().mean()
+
+
+@pytest.mark.parametrize("keys", [["0", "1"], ["head", "body"], NAMES])
+def test_names_assign_the_arrays_in_their_order(keys, caplog):
+    model = build_model()
+    arrays = {key: torch.randn(4, 4) for key in [*keys, "variate"]}
+    gradient = build_gradient_fn(model, compute_loss, names=iter(NAMES))
+    found = gradient(arrays, None, None)
+    names = dict(zip(keys, NAMES, strict=True))
+    model.load_state_dict({names[key]: arrays[key] for key in keys}, strict=False)
+    compute_loss(model).backward()
+    expected = {key: model.get_parameter(names[key]).grad for key in keys}
+    torch.testing.assert_close(found, expected)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("names", [None, NAMES, ["0.bias"]])
+def test_the_error_for_a_part_of_the_model_advises_names(names):
+    gradient = build_gradient_fn(build_model(), compute_loss, names=names)
+    with pytest.raises(InputError, match=r"found \[0 \[4, 4\]\].*pass names="):
+        gradient({"0": torch.eye(4)}, None, None)
+
+
+@pytest.mark.parametrize(
+    ("names", "found"),
+    [
+        ("0.weight", "a str"),
+        (set(NAMES), "a set"),
+        (3, "a int"),
+        ([], r"\[\]"),
+        (["0.bias", "head"], r"\[head\]"),
+        (["0.bias", "0.bias"], r"\[0.bias\]"),
+    ],
+)
+def test_invalid_names_are_rejected(names, found):
+    with pytest.raises(SettingError, match=f"found {found}; pass names="):
+        build_gradient_fn(build_model(), compute_loss, names=names)
+
+
+def test_a_renamed_layer_is_reported_once(caplog):
+    model = build_model()
+    gradient = build_gradient_fn(model, compute_loss)
+    arrays = model.state_dict() | {"classifier": torch.eye(4)}
+    gradient(arrays, None, None)
+    assert not caplog.messages  # each parameter has its array
+    del arrays["2.weight"]
+    for _ in range(2):
+        gradient(arrays, None, None)
+    (line,) = caplog.messages
+    assert "[classifier] get no gradient" in line
+
+
+@pytest.mark.slow  # peft takes 10 s to import
+@pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
+@pytest.mark.parametrize("form", ["named", "list", "list with names"])
+@pytest.mark.parametrize(
+    "kind", ["lora", "dora", "ia3", "prompt", "saved", "second", "checkpointed"]
+)
+def test_arrays_may_come_from_get_peft_model_state_dict(kind, form):
+    peft = pytest.importorskip("peft")
+    transformers = pytest.importorskip("transformers")
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 16, "hidden_size": 8, "intermediate_size": 8}
+    base = transformers.LlamaForCausalLM(
+        transformers.LlamaConfig(**sizes, num_hidden_layers=2, num_attention_heads=2)
+    )
+    if kind == "checkpointed":
+        base.gradient_checkpointing_enable({"use_reentrant": True})
+    configs = {
+        "dora": peft.LoraConfig(r=2, use_dora=True),
+        "ia3": peft.IA3Config(),
+        "prompt": peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2),
+        "saved": peft.LoraConfig(r=2, modules_to_save=["input_layernorm", "lm_head"]),
+    }
+    model = peft.get_peft_model(base, configs.get(kind, peft.LoraConfig(r=2)))
+    if kind == "second":
+        model.add_adapter("second", peft.LoraConfig(r=2))
+        model.set_adapter("second")
+    adapter = model.active_adapter
+
+    def read_adapter():
+        return peft.get_peft_model_state_dict(model, adapter_name=adapter)
+
+    def predict_tokens(model, *_):
+        return model(input_ids=TOKENS, labels=TOKENS).loss
+
+    named = {name: torch.randn_like(x) for name, x in read_adapter().items()}
+    keys = list(named if form == "named" else map(str, range(len(named))))
+    names = list(named) if form == "list with names" else None
+    gradient = build_gradient_fn(model, predict_tokens, names=names)
+    found = gradient(dict(zip(keys, named.values(), strict=True)), None, None)
+
+    peft.set_peft_model_state_dict(model, named, adapter)
+    predict_tokens(model).backward()
+    for x in model.parameters():
+        if x.requires_grad:
+            x.data = x.grad  # so that peft names the gradients
+    expected = dict(zip(keys, read_adapter().values(), strict=True))
+    torch.testing.assert_close(found, expected)

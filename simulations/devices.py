@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import warnings
+from collections.abc import Iterable
 
 import torch
 
 DEVICES = ("auto", "cpu", "cuda")
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+VISIBLE_AMD_GPUS = "HIP_VISIBLE_DEVICES"
 #: The runner finds these words in a failed run's error, and names its own flag.
 OUT_OF_MEMORY = "ran out of GPU memory"
 NO_GPU = "PyTorch finds no GPU"
@@ -27,7 +29,7 @@ def find_cuda_problem(index: int = 0) -> str | None:
         If the GPU works, but other processes have filled it.
     """
     if not torch.cuda.device_count():
-        is_hidden = os.environ.get(VISIBLE_GPUS) in ("", "-1")
+        is_hidden = _read_visible_gpus() in ("", "-1")
         if is_hidden or torch.version.cuda or not shutil.which("nvidia-smi"):
             return NO_GPU
         return "this PyTorch is built without CUDA; install a CUDA build of PyTorch"
@@ -50,6 +52,12 @@ def _explain_failure(error: Exception) -> str:
     )
     if "no kernel image" in reason:
         remedy = "install a build of PyTorch that supports this GPU's architecture"
+    elif "busy or unavailable" in reason or "exclusive" in reason:
+        remedy = (
+            "a GPU in exclusive mode serves only one process, so end any other process "
+            "on it and use --engine loopback --num-jobs 1, or have an administrator "
+            "run `nvidia-smi --compute-mode=DEFAULT`"
+        )
     return f"the GPU is unusable ({reason}); {remedy}"
 
 
@@ -60,9 +68,30 @@ def is_out_of_memory(error: BaseException) -> bool:
     return is_of_cuda or isinstance(error, torch.OutOfMemoryError)
 
 
+def choose_gpu_variable() -> str:
+    """Return the environment variable that selects the GPUs of this machine."""
+    if torch.version.hip:
+        return VISIBLE_AMD_GPUS
+    if VISIBLE_AMD_GPUS in os.environ and not shutil.which("nvidia-smi"):
+        return VISIBLE_AMD_GPUS  # Ray reads it with any build of PyTorch
+    return VISIBLE_GPUS
+
+
+def _read_visible_gpus() -> str | None:
+    """Return the user's list of GPUs; AMD's runtime falls back to CUDA's variable."""
+    return os.environ.get(choose_gpu_variable(), os.environ.get(VISIBLE_GPUS))
+
+
+def set_visible_gpus(names: Iterable[str]) -> None:
+    """Hide all other GPUs from the processes that have not used a GPU yet."""
+    # On AMD's GPUs, Ray changes only one variable, and fails if the two then differ.
+    os.environ.pop(VISIBLE_GPUS, None)
+    os.environ[choose_gpu_variable()] = ",".join(names)
+
+
 def list_visible_gpus(count: int) -> list[str]:
-    """Return the names by which `VISIBLE_GPUS` selects each of this process's GPUs."""
-    listed = os.environ.get(VISIBLE_GPUS)
+    """Return the name of each of this process's GPUs, for `set_visible_gpus`."""
+    listed = _read_visible_gpus()
     names = listed.split(",")[:count] if listed else range(count)
     return [str(name).strip() for name in names]
 

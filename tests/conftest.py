@@ -45,6 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     if not re.search(r"(?<!not )\bgpu\b", config.getoption("markexpr")):
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        os.environ.pop("HIP_VISIBLE_DEVICES", None)  # which would take precedence
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:

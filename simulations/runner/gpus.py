@@ -21,7 +21,15 @@ from typing import Any
 import torch
 
 from ..config import PROJECT_FOLDER
-from ..devices import NO_GPU, VISIBLE_GPUS, find_cuda_problem, list_visible_gpus
+from ..devices import (
+    NO_GPU,
+    VISIBLE_AMD_GPUS,
+    VISIBLE_GPUS,
+    choose_gpu_variable,
+    find_cuda_problem,
+    list_visible_gpus,
+    set_visible_gpus,
+)
 from ..errors import SimulationError
 from .cluster import cluster_environment
 from .local import count_cores
@@ -90,8 +98,8 @@ class Placement:
     note : str
         Which GPUs are left out, and why; empty if none is.
     names : tuple of str, optional
-        The GPUs that child processes may see, as `VISIBLE_GPUS` names them, with the
-        emptiest first. None leaves that variable as it is.
+        The GPUs that child processes may see, as `list_visible_gpus` names them, with
+        the emptiest first. None leaves the environment as it is.
     """
 
     num_gpus: int = 0
@@ -128,16 +136,17 @@ class Placement:
 
         This also holds for the calling process, unless it has used CUDA before.
         """
-        before = os.environ.get(VISIBLE_GPUS)
+        before = {key: os.environ.get(key) for key in (VISIBLE_GPUS, VISIBLE_AMD_GPUS)}
         if self.names is not None:
-            os.environ[VISIBLE_GPUS] = ",".join(self.names)
+            set_visible_gpus(self.names)
         try:
             yield
         finally:
-            if before is None:
-                os.environ.pop(VISIBLE_GPUS, None)
-            else:
-                os.environ[VISIBLE_GPUS] = before
+            for key, value in before.items():
+                if value is None:
+                    os.environ.pop(key, None)
+                else:
+                    os.environ[key] = value
 
 
 def place_clients(device: str, asked: float = 0.0, ray_address: str = "") -> Placement:
@@ -209,8 +218,8 @@ def _find_cluster_problem(machines: Sequence[Machine]) -> str | None:
         if 0 in machine.free_bytes:
             index = machine.free_bytes.index(0)
             return (
-                f"a node must hide its GPU {index} by {VISIBLE_GPUS} before `ray "
-                f"start`: {machine.explain_gpu(index)}"
+                f"a node must hide its GPU {index} by {choose_gpu_variable()} before "
+                f"`ray start`: {machine.explain_gpu(index)}"
             )
     return None
 

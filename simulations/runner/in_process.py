@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Sequence
 from multiprocessing.process import BaseProcess
@@ -12,7 +11,7 @@ from typing import NamedTuple
 from fl_lowrank.runtime.system import redirect_output
 
 from ..config import Settings
-from ..devices import VISIBLE_GPUS
+from ..devices import set_visible_gpus
 from ..errors import SimulationError
 from ..experiments import Run
 from ..results import RunFolder
@@ -82,7 +81,7 @@ def run_in_process(run: Run, folder: Path, gpu: str | None = None) -> None:
     """Execute one run over the loopback grid, with its output sent to its log."""
     redirect_output(folder / LOG_NAME)
     if gpu is not None:
-        os.environ[VISIBLE_GPUS] = gpu
+        set_visible_gpus([gpu])
     import torch
 
     torch.set_num_threads(1)  # batches are small; other runs use the other cores

@@ -33,6 +33,7 @@ NO_KERNEL = (
     "CUDA error: no kernel image is available for execution on the device\n"
     "For debugging consider passing CUDA_LAUNCH_BLOCKING=1"
 )
+BUSY = "CUDA error: CUDA-capable device(s) is/are busy or unavailable"
 SMALL = "--num-clients", "2", "--num-rounds", "1", "--train-samples", "60"
 
 
@@ -48,8 +49,12 @@ def have(monkeypatch):
 
 @pytest.mark.parametrize(
     ("error", "remedy"),
-    [(OLD_DRIVER, "install an NVIDIA driver"), (NO_KERNEL, "this GPU's architecture")],
-    ids=["old driver", "old architecture"],
+    [
+        (OLD_DRIVER, "install an NVIDIA driver"),
+        (NO_KERNEL, "this GPU's architecture"),
+        (BUSY, "exclusive mode serves only one process"),
+    ],
+    ids=["old driver", "old architecture", "exclusive mode"],
 )
 def test_an_unusable_gpu_is_explained_in_one_line(
     error, remedy, monkeypatch, caplog, have
@@ -131,6 +136,46 @@ def test_full_and_unusable_gpus_are_hidden(have, monkeypatch):
     with placement.hide_other_gpus():
         assert os.environ[devices.VISIBLE_GPUS] == "3,6"
     assert os.environ[devices.VISIBLE_GPUS] == "7,6,5,4,3"
+
+
+@pytest.mark.parametrize(
+    ("hip_version", "variables", "expected"),
+    [
+        ("7.0", {}, ["2", "1"]),
+        ("7.0", {"HIP": "4,5,6"}, ["6", "5"]),
+        (None, {"HIP": "4,5,6"}, ["6", "5"]),
+        ("7.0", {"CUDA": "4,5,6"}, ["6", "5"]),
+        ("7.0", {"HIP": "4,5,6", "CUDA": "4,5,6"}, ["6", "5"]),
+        ("7.0", {"ROCR": "4,5,6"}, ["2", "1"]),  # HIP counts within ROCR's list
+    ],
+)
+def test_ray_sees_the_chosen_amd_gpus(
+    hip_version, variables, expected, have, monkeypatch
+):
+    manager = pytest.importorskip("ray._private.accelerators").AMDGPUAcceleratorManager
+    monkeypatch.setattr(torch.version, "hip", hip_version)
+    monkeypatch.setattr("shutil.which", lambda name: None)
+    monkeypatch.delenv(devices.VISIBLE_GPUS)
+    for prefix, value in variables.items():
+        monkeypatch.setenv(f"{prefix}_VISIBLE_DEVICES", value)
+    before = dict(os.environ)
+    have(Machine(8, [0, 10 * GB, 40 * GB]))
+    with place_clients("auto").hide_other_gpus():
+        assert manager.get_current_process_visible_accelerator_ids() == expected
+        manager.set_current_process_visible_accelerator_ids(expected[1:])  # in an actor
+        assert manager.get_current_process_visible_accelerator_ids() == expected[1:]
+        assert devices.list_visible_gpus(1) == expected[1:]
+    assert os.environ == before
+
+
+def test_the_variable_of_amd_does_not_select_gpus_of_nvidia(have, monkeypatch):
+    monkeypatch.setattr(torch.version, "hip", None)
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    monkeypatch.setenv(devices.VISIBLE_AMD_GPUS, "0")
+    monkeypatch.setenv(devices.VISIBLE_GPUS, "4,5")
+    have(Machine(8, [0, 10 * GB]))
+    with place_clients("auto").hide_other_gpus():
+        assert os.environ[devices.VISIBLE_GPUS] == "5"
 
 
 def test_a_nearly_full_gpu_is_used_only_on_request(have):

@@ -28,6 +28,7 @@ extensions = [
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx.ext.napoleon",
+    "sphinx.ext.viewcode",
 ]
 root_doc = "README"
 include_patterns = ["*.md", "docs/**", "examples/*/README.md"]
@@ -54,6 +55,7 @@ html_show_copyright = False
 
 _INDEX = Path(__file__).with_name("index.md")
 _ENTRY = re.compile(r"^(?:## (.+)|- \[(.+?)\]\((.+?)\.\w+\))", re.MULTILINE)
+_API_PAGE = re.compile(r"(?<=\]\()[\w./]+\.rst(?=#fl_lowrank\.)")
 
 
 def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
@@ -69,6 +71,14 @@ def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
             toctrees[-1] += f"{title.replace('`', '')} <{path}>\n"
     toctrees[0] += "All pages <docs/index>\n"
     source[0] += "".join(f"\n```{{toctree}}\n{tree}```\n" for tree in toctrees)
+
+
+def link_api_entries(app: Sphinx, name: str, source: list[str]) -> None:
+    """Remove the file from links such as ``reference/core.rst#fl_lowrank.TopK``.
+
+    A Git host needs the file, but MyST finds a Python object only by its name alone.
+    """
+    source[0] = _API_PAGE.sub("", source[0])
 
 
 def collapse_groups(
@@ -104,5 +114,6 @@ def setup(app: Sphinx) -> None:
     """Register this file's event handlers."""
     app.add_html_math_renderer("mathml", (write_mathml, None), (write_mathml, None))
     app.connect("source-read", add_navigation)
+    app.connect("source-read", link_api_entries)
     app.connect("html-page-context", collapse_groups, priority=600)  # after the theme
     app.connect("build-finished", copy_home_page)

@@ -43,7 +43,7 @@ def test_links_resolve(path: Path) -> None:
         name, _, anchor = link.partition("#")
         target = path.parent / name if name else path
         assert target.exists(), f"{link}: no such file"
-        if anchor:
+        if anchor and target.suffix != ".rst":  # Sphinx checks the API's entries
             there = set(anchors(target.read_text(encoding="utf-8")))
             assert anchor in there, f"{link}: no such heading, found {sorted(there)}"
 

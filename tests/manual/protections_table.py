@@ -1,4 +1,4 @@
-"""Write the table of docs/tuning.md: ``python -m tests.manual.protections_table``."""
+"""Write the presets' tables: ``python -m tests.manual.protections_table``."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from fl_lowrank.downlink.precision import REFACTORED_NMSE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
-PAGE = Path(__file__).parents[2] / "docs" / "tuning.md"
-_TABLE = re.compile(r"^(<!-- protections.*-->\n)(?:\|.*\n)*", re.MULTILINE)
+PAGE = Path(__file__).parents[2] / "docs" / "presets.md"
+_TABLE = re.compile(r"^(<!-- protections: (.*) -->\n)(?:\|.*\n)*", re.MULTILINE)
 
 
 def _read_values(spec, field):
@@ -24,19 +24,17 @@ def _format_range(spec, field):
     return " to ".join(f"{x:g}" for x in dict.fromkeys(_read_values(spec, field)))
 
 
-def _format_pair(uplink, downlink):
-    return f"{_format_range(uplink, 'nmse')}; {_format_range(downlink, 'updates')}"
+def _format_target(uplink):
+    return _format_range(uplink, "nmse")
+
+
+def _format_step(downlink):
+    return _format_range(downlink, "updates")
 
 
 def _format_absence(preset):
     _, usual = _read_values(preset.uplink, "nmse")
     return f"{min(preset.protections.absence_nmse, usual):g}"
-
-
-def _format_switch(preset):
-    own = preset.protections
-    specs = own.switched_on, own.switched_on_with_optimizer
-    return " / ".join(_format_range(spec, "updates") for spec in specs)
 
 
 def _format_floor(preset):
@@ -45,75 +43,113 @@ def _format_floor(preset):
     return "with the bit limit" if preset.protections.max_bits else "no"
 
 
-#: Each row's heading, its cell for a preset, and its cell for a written spec string.
-_ROWS = (
-    ("Usual error target; step", lambda p: _format_pair(*p), "as written"),
+_OPTIMIZER = "With a [server optimizer](tuning.md#server-optimizers)"
+_VARIATES = "With [control variates](tuning.md#control-variates)"
+_UNCHANGED = "Not adjusted."
+_WARNS = f"{_UNCHANGED} The log warns if it allows a larger error."
+_NEEDS_TARGET = "Only `waterfill` with `nmse=` has this protection."
+
+#: Each row's heading, its cell for a preset, and its cell for the user's spec string.
+_ERROR_TARGETS = (
+    ("Usually", lambda p: _format_target(p.uplink), "Your own target."),
     (
-        "With a [server optimizer](#server-optimizers)",
-        lambda p: _format_pair(*p.protections.with_server_optimizer),
-        "as written",
+        _OPTIMIZER,
+        lambda p: _format_target(p.protections.with_server_optimizer.uplink),
+        _UNCHANGED,
+    ),
+    (_VARIATES, lambda p: _format_target(p.protections.with_variates.uplink), _WARNS),
+    (
+        'Without error feedback (`feedback="plain"`)',
+        lambda p: _format_target(p.protections.uplink_without_feedback),
+        _UNCHANGED,
     ),
     (
-        "With [control variates](#control-variates)",
-        lambda p: _format_pair(*p.protections.with_variates),
-        "a warning if looser",
-    ),
-    (
-        'Error target with `feedback="plain"`',
-        lambda p: _format_range(p.protections.uplink_without_feedback, "nmse"),
-        "as written",
-    ),
-    (
-        f"Error target after [over {MAX_ABSENCE} rounds of absence](#large-fleets)",
+        f"At most, for a client that has [not trained for over {MAX_ABSENCE} rounds]"
+        "(tuning.md#large-fleets)",
         _format_absence,
-        "a warning if looser and biased, and most absences are that long",
+        f"{_UNCHANGED} If most sampled clients were absent for that long, the log "
+        "warns of a biased compressor that allows a larger error.",
     ),
     (
-        "Step of `downlink=True`, without / with a server optimizer",
-        _format_switch,
+        "If the server factorizes the model in each round, as by an SVD",
+        lambda p: f"{REFACTORED_NMSE:g}",
+        _NEEDS_TARGET,
+    ),
+)
+_UPLINK = (
+    (
+        "A run of one round sends its updates losslessly (Message API)",
+        lambda p: "yes",
+        _NEEDS_TARGET,
+    ),
+    (
+        "Entries of very different scales are rounded relative to their own size "
+        "([`uneven`](lossless-arrays.md#compressed-arrays))",
+        lambda p: "yes",
+        _NEEDS_TARGET,
+    ),
+    (
+        "An update that is large relative to the model gets more bytes "
+        "([`large-update`](lossless-arrays.md#compressed-arrays))",
+        lambda p: "yes",
+        _NEEDS_TARGET,
+    ),
+    (
+        "The additional bytes of such an update are limited",
+        _format_floor,
+        "Only if you set `most=`.",
+    ),
+    (
+        "[Bit limit](how-it-works.md#the-bit-limit): the bits per entry that a large "
+        "model spends on its error target",
+        lambda p: f"{p.protections.max_bits:g}" if p.protections.max_bits else "any",
+        "No limit.",
+    ),
+    (
+        "The compressor under [client-side clipping]"
+        "(privacy.md#central-differential-privacy)",
+        lambda p: "top-k",
+        "`SettingError` if it could increase an update's norm.",
+    ),
+)
+_STEPS = (
+    ("Usually", lambda p: _format_step(p.downlink), "Your own step."),
+    (
+        _OPTIMIZER,
+        lambda p: _format_step(p.protections.with_server_optimizer.downlink),
+        _UNCHANGED,
+    ),
+    (_VARIATES, lambda p: _format_step(p.protections.with_variates.downlink), _WARNS),
+    (
+        "With [`downlink=True`](downlink.md#settings)",
+        lambda p: _format_step(p.protections.switched_on),
         "",
     ),
     (
-        "[Bit limit](how-it-works.md#the-bit-limit) per entry",
-        lambda p: f"{p.protections.max_bits:g}" if p.protections.max_bits else "none",
-        "none",
-    ),
-    (
-        "Error target if the server factorizes the model again",
-        lambda p: f"{REFACTORED_NMSE:g}",
-        "only `waterfill` with `nmse=` or `updates=`",
-    ),
-    (
-        "Lossless single round, and the [reasons](lossless-arrays.md#reasons) "
-        "`uneven` and `large-update`",
-        lambda p: "yes",
-        "only `waterfill` with `nmse=`",
-    ),
-    (
-        "Limit on the bytes that `large-update` adds",
-        _format_floor,
-        "only with `most=`",
-    ),
-    (
-        "Frozen arrays cost almost no downlink",
-        lambda p: "yes",
-        "only `waterfill` with `updates=`",
-    ),
-    (
-        "Uplink with [client-side clipping](privacy.md#central-differential-privacy)",
-        lambda p: "top-k",
-        "an error if unsafe",
+        "With `downlink=True` and a server optimizer",
+        lambda p: _format_step(p.protections.switched_on_with_optimizer),
+        "",
     ),
 )
+#: The title and the rows of each table, by the name in its mark.
+_TABLES = {
+    "error targets": ("Error target", _ERROR_TARGETS),
+    "uplink": ("Protection", _UPLINK),
+    "steps": ("Quantization step", _STEPS),
+}
+
+
+def _format_table(found: re.Match[str]) -> str:
+    title, cases = _TABLES[found[2]]
+    rows = [[title, *(f"`{name}`" for name in PRESETS), "Your own spec string"]]
+    rows += [[name, *map(cell, PRESETS.values()), own] for name, cell, own in cases]
+    head, *body = (f"| {' | '.join(row)} |\n" for row in rows)
+    return found[1] + head + "|---" * len(rows[0]) + "|\n" + "".join(body)
 
 
 def render() -> str:
-    """Return the page with an up-to-date table."""
-    rows = [["", *(f"`{name}`" for name in PRESETS), "A written spec string"]]
-    rows += [[name, *map(cell, PRESETS.values()), own] for name, cell, own in _ROWS]
-    head, *body = (f"| {' | '.join(row)} |\n" for row in rows)
-    table = head + "|---" * len(rows[0]) + "|\n" + "".join(body)
-    return _TABLE.sub(lambda found: found[1] + table, PAGE.read_text(encoding="utf-8"))
+    """Return the page with up-to-date tables."""
+    return _TABLE.sub(_format_table, PAGE.read_text(encoding="utf-8"))
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ _DEFAULTS = f"""\
 ## Default compressors
 
 `"auto"` stands for these spec strings, and for [their
-protections](tuning.md#what-each-setting-protects).
+protections](presets.md).
 
 | Case | Uplink | Downlink |
 |---|---|---|
@@ -66,6 +66,7 @@ _LEDGER = """\
 `strategy.ledger.round(number)` returns these metrics for one round, and
 `strategy.ledger.rounds()` for all rounds. A `CompressedGrid` has them in `grid.ledger`.
 The training metrics of a `Result` include them, unless the app reports the same key.
+If your strategy has its own `start`, they are only in the ledger.
 """
 _ARRAYS = """\
 ## Arrays in the ledger

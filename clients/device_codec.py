@@ -14,13 +14,11 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import SMALL, Layout, ModelCodec, layout_of
 from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.lazy import provide
-from fl_lowrank.parsing.names import find, format_choices
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import State
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import Request
 
-DEVICES = ("auto", "cpu", "cuda")
 GPU_FAILED = "CompressionMod: compression failed on the GPU, using the CPU"
 
 #: Seconds that a CPU core needs to encode one entry with the default compressor.
@@ -37,15 +35,6 @@ TRANSFERS = 4
 _KERNEL_SECONDS = 5e-6
 _WAIT_SECONDS = 25e-6
 _BUS_BYTES = 10e9  # per second
-
-
-def parse_device(name: str) -> str:
-    """Parse the name of one of `DEVICES`; raise `SettingError` for any other."""
-    device = find(str(name), DEVICES)
-    if device is None:
-        msg = f"device: found {name!r}; {format_choices(str(name), DEVICES)}"
-        raise SettingError(msg)
-    return device
 
 
 def count_tensors(layout: Layout) -> int:
@@ -81,9 +70,9 @@ class DeviceCodec(ModelCodec):
     request : Request
         Names the compressor, and the quantization step if clients share one.
     device : str
-        One of `DEVICES`. ``auto`` uses the GPU for large updates if this process
-        already uses CUDA, usually for training: starting CUDA takes longer than
-        encoding most updates, and occupies GPU memory that others may need.
+        One of the devices of `CompressionMod`. ``auto`` uses the GPU for large updates
+        if this process already uses CUDA, usually for training: starting CUDA takes
+        longer than encoding most updates, and occupies GPU memory that others may need.
     weight : float
         Factor by which the update was multiplied.
     prefixes : sequence of str

@@ -3,19 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Mapping, Sequence
-from io import BytesIO
+from collections.abc import Callable, Collection
 from logging import WARNING
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any
 
-import numpy as np
-import torch
-from flwr.app import Array, ArrayRecord, Context
-from torch import Tensor, nn
+from flwr.app import ArrayRecord, Context
 
 from fl_lowrank.downlink.initial import fingerprint_content
 from fl_lowrank.downlink.reference_model import fingerprint
-from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.arrays import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.initial_model import LOADING
@@ -26,22 +21,8 @@ from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
 from .request_mod import log_once
+from .settings import InitialSetting, copy_to_record
 
-
-@runtime_checkable
-class KerasModel(Protocol):
-    """A model of Keras, which is recognized without importing that package."""
-
-    def get_weights(self) -> Sequence[Any]:
-        """Return the model's arrays."""
-
-
-#: The forms in which apps have a model.
-AnyModel: TypeAlias = (
-    ArrayRecord | Mapping[str, Any] | Sequence[Any] | nn.Module | KerasModel
-)
-#: A model, or a function that returns one; it may take the Context.
-InitialSetting: TypeAlias = AnyModel | Callable[..., AnyModel]
 _FAILED = (
     "CompressionMod: the function of initial_arrays has raised {!r}, so this client "
     "downloads the initial model; fix that function to avoid the download"
@@ -51,20 +32,13 @@ _FAILED = (
 class InitialArrays:
     """Loads a client's initial model when the server asks for it.
 
-    A model that is given directly is copied, because training may change it. That is
+    The setting comes from `parse_initial_arrays`, which has copied a model. That is
     not enough for simulated clients that share a module and train it in place, so a
     process also keeps the first initial model of each run, in a temporary file.
-
-    Raises
-    ------
-    SettingError
-        If the setting is neither a model nor a function.
     """
 
     def __init__(self, setting: InitialSetting) -> None:
-        is_model = isinstance(setting, nn.Module | KerasModel)  # both are callable
-        is_function = isinstance(setting, type) or (callable(setting) and not is_model)
-        self.source: Any = setting if is_function else _to_record(setting)
+        self.source: Any = setting
 
     def load(self, context: Context) -> Tensors:
         """Return the arrays by the client's own names; none if the function fails."""
@@ -77,7 +51,7 @@ class InitialArrays:
                 except Exception as error:  # the client can still take part
                     log_once(context, WARNING, _FAILED.format(error))
                     return {}
-                record = _to_record(model)
+                record = copy_to_record(model)
         return provide_tensors(views_of(record))
 
     def keep(self, context: Context, run_id: bytes) -> None:
@@ -129,29 +103,3 @@ def _takes_context(function: Callable[..., Any]) -> bool:
         return False
     is_required = first.default is first.empty and first.kind < first.KEYWORD_ONLY
     return is_required or first.name in ("context", "ctx")
-
-
-def _to_record(model: object) -> ArrayRecord:
-    """Convert a model of any form; the arrays of a list are named by their indices."""
-    if isinstance(model, nn.Module):
-        model = model.state_dict()
-    elif isinstance(model, KerasModel):
-        model = model.get_weights()
-    if hasattr(model, "tensor_type") and hasattr(model, "tensors"):  # legacy Parameters
-        model = [np.load(BytesIO(data)) for data in model.tensors]
-    if isinstance(model, Sequence) and not isinstance(model, str | bytes):
-        model = dict(enumerate(model))
-    if not isinstance(model, Mapping):
-        msg = (
-            "CompressionMod: expected initial_arrays to be an ArrayRecord, a "
-            "state_dict, a list of arrays, a module or a Keras model, or a function "
-            f"that returns one; found {type(model).__name__}"
-        )
-        raise SettingError(msg)
-    return ArrayRecord({str(name): _to_array(x) for name, x in model.items()})
-
-
-def _to_array(x: object) -> Array:
-    if isinstance(x, Tensor):  # Flower's records cannot hold bfloat16
-        x = (x.float() if x.dtype is torch.bfloat16 else x).numpy(force=True)
-    return x if isinstance(x, Array) else Array(np.asarray(x))

@@ -85,6 +85,8 @@ class OfferedParameters:
     """
 
     is_closed: bool = False
+    #: The value of ``initial_arrays``, as in `InitialArrays`.
+    source = True
 
     def record_model(self, run_id: bytes) -> None:
         """Record that an app in this process is about to be given a model of a run."""

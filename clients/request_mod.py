@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, MutableMapping
 from contextvars import ContextVar
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from logging import INFO, WARNING
 from threading import get_ident
 from typing import Any, ClassVar
@@ -22,11 +22,7 @@ from flwr.app import (
 )
 
 import fl_lowrank
-from fl_lowrank.compat import servers
-from fl_lowrank.compressors import plugins
 from fl_lowrank.errors import CompressionError, WireError
-from fl_lowrank.feedback_state.client import check_deadline
-from fl_lowrank.flower.coalescing import coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import (
     NUMPY,
     ClientAppCallable,
@@ -37,15 +33,9 @@ from fl_lowrank.flower.internals import (
     running_mods,
 )
 from fl_lowrank.protocol_versions import NEWEST
-from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
-from fl_lowrank.wire.requests import (
-    HELLO,
-    REFUSAL_KEY,
-    REQUEST_KEY,
-    Request,
-)
+from fl_lowrank.wire.keys import REFUSAL_KEY, REQUEST_KEY
 
-from . import overrides
+from . import overrides, pipeline
 from .storage import Home, client_key, home_of
 
 #: Whether an outer mod is serving a request.
@@ -88,12 +78,20 @@ class RequestMod(ABC):
     def __init__(self, memory: Home | str | None = "auto") -> None:
         self.memory = home_of(memory)
 
-    @cpu_by_default()
     def __call__(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
         """Answer a message; a coalesced message gets a coalesced reply."""
-        call_next = device_of_app()(call_next)
+        if not _needs_pipeline(message.content):
+            return self._handle_request(message, context, call_next)
+        with pipeline.default_device.cpu_by_default():
+            call_next = pipeline.default_device.device_of_app()(call_next)
+            return self._unwrap_and_handle(message, context, call_next)
+
+    def _unwrap_and_handle(
+        self, message: Message, context: Context, call_next: ClientAppCallable
+    ) -> Message:
+        """Handle a legacy, coalesced or ordinary message; reply in the same form."""
         if not _LEGACY_RECORDS.isdisjoint(message.content):
             from fl_lowrank.legacy.mod import fetch_parameters, serve
 
@@ -103,15 +101,15 @@ class RequestMod(ABC):
                 return serve(self._handle_request, message, context, call_next)
             finally:
                 LEGACY_PARAMETERS.reset(token)
-        if not is_coalesced(message.content):
+        if not pipeline.coalescing.is_coalesced(message.content):
             return self._handle_request(message, context, call_next)
         try:
-            message.content = separate(message.content)
+            message.content = pipeline.coalescing.separate(message.content)
         except WireError as error:
             return self._reject(message, error)
         reply = self._handle_request(message, context, call_next)
         if not reply.has_error():
-            reply.content = coalesce(reply.content)
+            reply.content = pipeline.coalescing.coalesce(reply.content)
         return reply
 
     def _handle_request(
@@ -128,22 +126,22 @@ class RequestMod(ABC):
         request = None
         token = _is_serving.set(True)
         try:
-            request = Request.unpack(data if isinstance(data, bytes) else b"")
-            if request.purpose == HELLO:
+            request = pipeline.Request.unpack(data if isinstance(data, bytes) else b"")
+            if request.purpose == pipeline.HELLO:
                 return self._register(message, context, request)
             # The server is wrapped, even if it has skipped the registration.
             _mark_logged(context, self._no_request_warning)
-            plugins.require(request.plugins)
+            pipeline.plugins.require(request.plugins)
             if overrides.active.checks_deadlines:
-                check_deadline(request)
+                pipeline.check_deadline(request)
             return self._serve(message, context, call_next, request)
         except CompressionError as error:
             # An unreadable request does not show the server's release, and servers
             # read the reason for a failed registration only from an error.
             as_error = (
                 request is None
-                or request.purpose == HELLO
-                or servers.is_first_release(request)
+                or request.purpose == pipeline.HELLO
+                or pipeline.servers.is_first_release(request)
             )
             return self._reject(message, error, as_error=as_error)
         finally:
@@ -197,19 +195,19 @@ class RequestMod(ABC):
         message: Message,
         context: Context,
         call_next: ClientAppCallable,
-        request: Request,
+        request: pipeline.Request,
     ) -> Message:
         """Serve a train or evaluate request, and return the reply."""
 
     def _describe_holdings(
-        self, context: Context, request: Request
+        self, context: Context, request: pipeline.Request
     ) -> dict[str, bytes]:
         """Return what a registration says about the arrays that the client has."""
         del context, request
         return {}
 
     def _register(
-        self, message: Message, context: Context, request: Request
+        self, message: Message, context: Context, request: pipeline.Request
     ) -> Message:
         """Reply with the client key, the version and the supported protocol level.
 
@@ -235,9 +233,19 @@ class RequestMod(ABC):
             }
         )
         if not comes_first:
-            registration.update(servers.WITHOUT_COALESCING)
+            registration.update(pipeline.servers.WITHOUT_COALESCING)
         registration.update(self._describe_holdings(context, request))
         return Message(RecordDict({REQUEST_KEY: registration}), reply_to=message)
+
+
+def _needs_pipeline(content: RecordDict) -> bool:
+    """Return whether a message may hold a request, in any form.
+
+    Others reach the app without importing PyTorch, such as the stages of SecAgg+ that
+    carry no model. The key of a coalesced record also starts with `REQUEST_KEY`.
+    """
+    keys = chain(content, *content.config_records.values())
+    return any(key in _LEGACY_RECORDS or key.startswith(REQUEST_KEY) for key in keys)
 
 
 def _has_weights(message: Message) -> bool:

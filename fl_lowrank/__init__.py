@@ -22,48 +22,63 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-# ``python -m fl_lowrank`` imports this package first; importing PyTorch takes seconds.
-if sys.argv[:1] == ["-m"] and __name__ in sys.orig_argv:
-    print("Loading PyTorch.", file=sys.stderr, flush=True)
-
 from . import compressors as _compressors
-from . import errors, feedback, rng, schedules
 from .compat import imports as _imports
-from .compressors import *  # noqa: F403 - exports every registered compressor
-from .compressors.decoders import accumulate, add, decode, received, unpack
-from .compressors.plugins import register
-from .initial_model import build_initial_model
-from .model.codec import ModelCodec
-from .parsing.rules import parse, parse_rules
-from .parsing.scheduled import Scheduled, parse_scheduled
+from .runtime.lazy_names import build_dir as _build_dir
 from .runtime.lazy_names import import_on_use as _import_on_use
 from .runtime.version import VERSION as _VERSION
-from .types import (
-    Additive,
-    Coding,
-    Compressor,
-    Contractive,
-    Exact,
-    Field,
-    Guarantee,
-    Kind,
-    NoGuarantee,
-    Payload,
-    Unbiased,
-    check_input,
-)
-from .wire.payloads import TensorLayout, pack
 
+# Importing PyTorch takes seconds, so all names are imported on first use.
 if TYPE_CHECKING:
+    from . import errors, feedback, rng, schedules
     from .compat import allocate, envelope
+    from .compressors import *  # noqa: F403 - exports every registered compressor
+    from .compressors.decoders import accumulate, add, decode, received, unpack
+    from .compressors.plugins import register
+    from .initial_model import build_initial_model
+    from .model.codec import ModelCodec
+    from .parsing.rules import parse, parse_rules
+    from .parsing.scheduled import Scheduled, parse_scheduled
     from .research import bounds, importance
     from .research.averaging import CompressedMean
+    from .types import (
+        Additive,
+        Coding,
+        Compressor,
+        Contractive,
+        Exact,
+        Field,
+        Guarantee,
+        Kind,
+        NoGuarantee,
+        Payload,
+        Unbiased,
+        check_input,
+    )
+    from .wire.payloads import TensorLayout, pack
 else:
     __getattr__ = _import_on_use(
         __name__,
         {name: f".{name}" for name in (*_imports.MOVED, *_imports.WITH_OLD_NAMES)}
-        | {"CompressedMean": ".research.averaging:CompressedMean"},
+        | {name: f".compressors:{name}" for name in _compressors.__all__}
+        | {
+            name: f"{module}:{name}"
+            for module, names in {
+                ".compressors.decoders": "accumulate add decode received unpack",
+                ".compressors.plugins": "register",
+                ".initial_model": "build_initial_model",
+                ".model.codec": "ModelCodec",
+                ".parsing.rules": "parse parse_rules",
+                ".parsing.scheduled": "Scheduled parse_scheduled",
+                ".research.averaging": "CompressedMean",
+                ".types": "Additive Coding Compressor Contractive Exact Field "
+                "Guarantee Kind NoGuarantee Payload Unbiased check_input",
+                ".wire.payloads": "TensorLayout pack",
+            }.items()
+            for name in names.split()
+        },
     )
+    __dir__ = _build_dir(__name__)
 
 sys.meta_path.insert(0, _imports.Finder())
 

@@ -16,40 +16,15 @@ import argparse
 import math
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from importlib import import_module
 
-import torch
-from torch import Tensor
-
-from .errors import CompressionError, InputError
-from .model.codec import layout_of
+from .errors import CompressionError
 from .parsing import command
 from .parsing.numbers import parse_int, parse_number_list
-from .parsing.patterns import check_rules
-from .parsing.rules import parse
-from .rng import stream
 from .runtime.system import escape_unencodable_output
 from .runtime.version import VERSION
-from .tools.report import (
-    Progress,
-    catalogue,
-    expected,
-    is_mask,
-    largest,
-    measure,
-    method_lines,
-    model_report,
-    paragraph,
-    rate_table,
-    read_model,
-    read_tensors,
-    transfer_table,
-    transfers,
-)
-from .tools.report.arrays import MAX_ENTRIES
-from .types import Shape
-from .wire.payloads import TensorLayout
+from .tools import MAX_ENTRIES
 
 _DESCRIPTION = """\
 fl-lowrank compare ./my-app
@@ -62,7 +37,7 @@ fl-lowrank [options] [file]
   error guarantees and their sizes on a random Gaussian tensor."""
 
 
-def _shape(text: str) -> Shape:
+def _shape(text: str) -> tuple[int, ...]:
     try:
         shape = tuple(parse_number_list(text.strip("()[] "), parse_int))
     except ValueError:
@@ -111,81 +86,6 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _selected_specs(options: argparse.Namespace, every_rate: bool) -> list[str]:
-    texts = [*(options.compressor or catalogue(every_rate)), *options.add]
-    for text in texts:
-        parse(text)  # report invalid spec strings before measuring anything
-    return texts
-
-
-def _show_shape(options: argparse.Namespace) -> Iterator[str]:
-    methods = _selected_specs(options, every_rate=False)
-    x = stream(0, "shape").normal(*options.shape)
-    yield f"Gaussian tensor, float32, shape {options.shape}: {4 * x.numel():,} bytes\n"
-    rows = (measure(c, x) for c in methods)
-    yield from method_lines(rows, [expected(c, x) for c in methods])
-
-
-def _show_file(options: argparse.Namespace) -> Iterator[str]:
-    tensors, _ = read_model(options.file)
-    if options.key is None:
-        tensors = {name: x for name, x in tensors.items() if not is_mask(x)}
-    elif options.key not in tensors:
-        tensors = read_tensors(options.file)
-    name, x = largest(tensors, options.key)
-    if not bool(torch.isfinite(x).all()):
-        msg = f"report: expected finite numbers in {name!r}, found NaN or infinity"
-        raise InputError(msg)
-    methods = _selected_specs(options, every_rate=True)
-    with Progress(f"measuring {name}") as progress:
-        rows = [measure(c, x, options.repeats) for c in progress.over(methods)]
-    dtype = str(x.dtype).removeprefix("torch.")
-    title = f"{name}: {dtype}, shape {tuple(x.shape)}, {x.nbytes:,} bytes"
-    note = (
-        "bits: bits per entry. NMSE: normalized squared error. enc ms, dec ms: "
-        "encoding and decoding time. x bound: size relative to the Gaussian "
-        "rate-distortion bound of (d/2) log2(1/NMSE) bits for d entries; below 1 if "
-        "the compressor exploits structure in the tensor."
-    )
-    yield f"{title}\n\n{rate_table(rows)}\n\n{paragraph(note)}"
-
-
-def _show_model(options: argparse.Namespace) -> Iterator[str]:
-    path = options.model or options.file
-    if not path:
-        with Progress("encoding"):
-            report = model_report({"tensor": options.shape}, options.uplink)
-        yield f"{paragraph(options.uplink)}\n\n{report}"
-        return
-
-    tensors, left = read_model(path)
-    for warning in check_rules("--uplink", options.uplink, tensors):
-        print(warning, file=sys.stderr)
-    masks = {name: x for name, x in tensors.items() if is_mask(x)}
-    model: dict[str, Tensor | TensorLayout] = {**tensors}
-    if options.gaussian:
-        model = {**layout_of(tensors), **masks}
-    if options.bandwidth:
-        methods = _selected_specs(options, every_rate=False)
-        with Progress("measuring") as progress:
-            texts = progress.over(methods)
-            rows = transfers(model, texts, options.bandwidth, options.repeats)
-        parts = [transfer_table(rows)]
-    else:
-        with Progress("encoding"):
-            report = model_report(model, options.uplink)
-        parts = [paragraph(options.uplink), str(report)]
-    if masks:
-        names = ", ".join(map(repr, masks))
-        text = f"Sent losslessly, as masks with infinite values: {names}."
-        parts.append(paragraph(text))
-    if left:
-        names = ", ".join(f"{name} ({size} tensors)" for name, size in left.items())
-        text = f"Ignored, since not part of the model: {names}."
-        parts.append(paragraph(text))
-    yield "\n\n".join(parts)
-
-
 def _wants_model_report(
     parser: argparse.ArgumentParser, options: argparse.Namespace
 ) -> bool:
@@ -216,17 +116,28 @@ def _wants_model_report(
     return bool(whole)
 
 
+def _announce_pytorch() -> None:
+    """Tell a user of ``python -m fl_lowrank`` why nothing happens for some seconds."""
+    if __name__ == "__main__":
+        print("Loading PyTorch.", file=sys.stderr, flush=True)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table that the arguments select, and return the exit code."""
     escape_unencodable_output()
     arguments = sys.argv[1:] if arguments is None else arguments
     if arguments and arguments[0] == "compare":  # a higher layer, which needs Flower
+        _announce_pytorch()
         return int(import_module("fl_lowrank.compare.command").main(arguments[1:]))
     parser = _parser()
     options = parser.parse_args(command.normalize_flags(arguments))
-    show = _show_file if options.file else _show_shape
-    if _wants_model_report(parser, options):
-        show = _show_model
+    wants_model_report = _wants_model_report(parser, options)
+    _announce_pytorch()
+    from .tools.command_tables import show_file, show_model, show_shape
+
+    show = show_file if options.file else show_shape
+    if wants_model_report:
+        show = show_model
     try:
         for text in show(options):
             print(text, flush=True)

@@ -1,4 +1,7 @@
-"""Builds the same initial model on the server and on all clients."""
+"""Builds the same initial model on the server and on all clients.
+
+A client imports this module for every message, so PyTorch is imported only in a call.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,6 @@ from threading import RLock
 from typing import Any, TypeVar
 
 import numpy as np
-import torch
 
 from .errors import SettingError
 
@@ -18,7 +20,7 @@ ModelT = TypeVar("ModelT")
 
 #: Clients in threads would disturb each other's seeded initialization.
 LOADING = RLock()
-_numpy_random: Any = np.random  # apps use its legacy generator
+_numpy: Any = np  # apps use its legacy generator
 
 
 def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> ModelT:
@@ -45,10 +47,13 @@ def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> Mod
 
     Examples
     --------
+    >>> import torch
     >>> a, b = (build_initial_model(lambda: torch.nn.Linear(4, 2)) for _ in range(2))
     >>> torch.equal(a.weight, b.weight)
     True
     """
+    import torch
+
     if not callable(constructor) or isinstance(constructor, torch.nn.Module):
         msg = (
             "build_initial_model: expected a class or a function that builds the "
@@ -60,7 +65,7 @@ def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> Mod
     with LOADING, restore_generators(), torch.device("cpu"):
         _create_keras_generator()
         random.seed(seed)
-        _numpy_random.seed(seed)
+        _numpy.random.seed(seed)
         # torch.manual_seed would also seed the GPUs, even those initialized later.
         torch.default_generator.manual_seed(seed)
         return constructor()
@@ -80,10 +85,12 @@ def _create_keras_generator() -> None:
 @contextmanager
 def restore_generators() -> Iterator[None]:
     """Undo what a block does to the global generators of Python, NumPy and the CPU."""
-    states = random.getstate(), _numpy_random.get_state(), torch.get_rng_state()
+    import torch
+
+    states = random.getstate(), _numpy.random.get_state(), torch.get_rng_state()
     try:
         yield
     finally:
         random.setstate(states[0])
-        _numpy_random.set_state(states[1])
+        _numpy.random.set_state(states[1])
         torch.set_rng_state(states[2])

@@ -8,9 +8,9 @@ from typing import Literal, TypeAlias
 
 from flwr.app import Context
 
-from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.runtime.files import STATE_FOLDER_VARIABLE
-from fl_lowrank.wire.requests import Request
+
+from .. import pipeline
 
 #: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"
@@ -40,10 +40,10 @@ class Slot(ABC):
         The state as last saved; None if there is none, or if it is unreadable.
     """
 
-    memory: ClientState | None
+    memory: pipeline.ClientState | None
 
     @abstractmethod
-    def save(self, client_state: ClientState) -> None:
+    def save(self, client_state: pipeline.ClientState) -> None:
         """Replace the stored state atomically.
 
         When this method returns, the state is as durable as the backend allows. On a
@@ -57,7 +57,7 @@ class Home(ABC):
     """Base class of storage backends, which store a state for each client and run."""
 
     @abstractmethod
-    def peek(self, context: Context, fid: bytes) -> ClientState | None:
+    def peek(self, context: Context, fid: bytes) -> pipeline.ClientState | None:
         """Return the protocol state of a run without its tensors, and without locking.
 
         The result may be outdated by the time it is used. It serves only to skip local
@@ -70,7 +70,7 @@ class Home(ABC):
         """
 
     def commit_without_tensors(
-        self, context: Context, request: Request, part: StateKind
+        self, context: Context, request: pipeline.Request, part: StateKind
     ) -> bool:
         """Accept a request and commit the pending update, if that needs no tensors.
 

@@ -13,16 +13,15 @@ from typing import Literal
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context
 
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.parsing.names import normalize_name
 from fl_lowrank.parsing.values import is_none, parse_path
 
+from .. import pipeline
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind
 from .cluster import ADVICE, check_shared, is_on_cluster
 from .file import FileHome
 from .simulation_folder import SCRATCH
-from .state_format import read_body, read_header, serialize_state
 
 #: Simulated clients store their state in files for models above this size, because
 #: Flower keeps all Contexts in one process and copies one with every message.
@@ -151,7 +150,7 @@ class ContextHome(Home):
         """Return whether the Context is free of other runs' state."""
         return all(run_id == fid for run_id in _list_stored_runs(context))
 
-    def peek(self, context: Context, fid: bytes) -> ClientState | None:
+    def peek(self, context: Context, fid: bytes) -> pipeline.ClientState | None:
         """Return the protocol state, reading only the header."""
         del fid
         return load_from_context(context, with_body=False)
@@ -168,19 +167,21 @@ class ContextHome(Home):
 
 @dataclass
 class _ContextSlot(Slot):
-    memory: ClientState | None
+    memory: pipeline.ClientState | None
     context: Context
     key: str
 
-    def save(self, client_state: ClientState) -> None:
-        data = b"".join(serialize_state(client_state, has_checksum=False))
+    def save(self, client_state: pipeline.ClientState) -> None:
+        data = b"".join(
+            pipeline.state_format.serialize_state(client_state, has_checksum=False)
+        )
         array = Array(dtype="uint8", shape=(len(data),), stype=_STYPE, data=data)
         self.context.state[self.key] = ArrayRecord({"memory": array})
 
 
 def load_from_context(
     context: Context, key: str = STATE_KEY, *, with_body: bool = True
-) -> ClientState | None:
+) -> pipeline.ClientState | None:
     """Return the state that a `ContextHome` stored in the Context, or None.
 
     ``with_body=False`` omits the tensors.
@@ -201,5 +202,9 @@ def load_from_context(
         )
         raise WireError(msg)
     file = BytesIO(array.data)
-    head = read_header(file)
-    return read_body(head, file, has_checksum=False) if with_body else head.client_state
+    head = pipeline.state_format.read_header(file)
+    return (
+        pipeline.state_format.read_body(head, file, has_checksum=False)
+        if with_body
+        else head.client_state
+    )

@@ -12,11 +12,10 @@ from pathlib import Path
 from flwr.app import Context
 
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.feedback_state.client import ClientState
 from fl_lowrank.parsing import values
 from fl_lowrank.runtime.system import user_state_folder
-from fl_lowrank.wire.requests import Request
 
+from .. import pipeline
 from . import locked_files
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind, client_key
 from .cleanup import (
@@ -28,8 +27,6 @@ from .cleanup import (
     remove_temporary_files,
     remove_unused_models,
 )
-from .file_slot import FileSlot
-from .reference import ReferenceSlot
 
 _SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}", re.ASCII)
 
@@ -107,23 +104,25 @@ class FileHome(Home):
         name = fid.hex() if part == "memory" else f"{fid.hex()}-{part}"
         return folder / f"{name}{MEMORY}"
 
-    def peek(self, context: Context, fid: bytes) -> ClientState | None:
+    def peek(self, context: Context, fid: bytes) -> pipeline.ClientState | None:
         """Return the protocol state without locking; see `Home.peek`."""
         path = self.path(context, fid)
         with self._require_usable_folder(fid):
             locked_files.make_folder(path.parent, durable=self.durable)
-        slot = FileSlot(path, client_key(context), fid, self.durable)
+        slot = pipeline.FileSlot(path, client_key(context), fid, self.durable)
         with suppress(WireError, OSError):
             head, _ = slot.read(with_body=False)
             return head.client_state
         return None
 
     def commit_without_tensors(
-        self, context: Context, request: Request, part: StateKind
+        self, context: Context, request: pipeline.Request, part: StateKind
     ) -> bool:
         """Read and write only a header; see `Home.commit_without_tensors`."""
         path = self.path(context, request.run_id, part)
-        slot = FileSlot(path, client_key(context), request.run_id, self.durable)
+        slot = pipeline.FileSlot(
+            path, client_key(context), request.run_id, self.durable
+        )
         lock = locked_files.locked(path.parent / LOCK, self.patience, required=False)
         # `open` reports what is wrong with the folder or the file.
         with suppress(WireError, OSError), lock:
@@ -139,10 +138,10 @@ class FileHome(Home):
         with self._require_usable_folder(fid):
             lock = self._lock(path.parent)
         try:
-            slot: FileSlot | ReferenceSlot
-            slot = FileSlot(path, client_key(context), fid, self.durable)
+            slot: pipeline.FileSlot | pipeline.ReferenceSlot
+            slot = pipeline.FileSlot(path, client_key(context), fid, self.durable)
             if part == "reference":
-                slot = ReferenceSlot(
+                slot = pipeline.ReferenceSlot(
                     slot, fid, durable=self.durable, patience=self.patience
                 )
             # On a full disk there may be no lock, and cleaning up would not be safe.

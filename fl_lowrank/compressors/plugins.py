@@ -29,6 +29,7 @@ from threading import RLock
 
 from ..errors import SettingError, SpecError, log
 from ..types import Compressor
+from .builtin import BY_NAME
 from .registry import COMPRESSORS
 from .registry import register as register
 
@@ -41,7 +42,7 @@ MODULES = "FL_LOWRANK_IMPORT"
 _REQUIREMENT = re.compile(r"([a-z][a-z0-9_]{0,99})=([\w.-]{1,100})")
 
 #: Names of the compressors that come with this package.
-BUILTIN_NAMES = frozenset(COMPRESSORS)
+BUILTIN_NAMES = frozenset(BY_NAME)
 #: Reentrant, because a plugin may parse spec strings while it is being imported.
 _lock = RLock()
 _loaded = False

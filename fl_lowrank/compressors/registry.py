@@ -1,28 +1,69 @@
 """The tables of all known compressors and payload formats, and `register`.
 
-Built-in compressors and plugins enter the tables in the same way. This module imports
-no compressor, so one compressor can use it to decode the payloads of another.
+The tables start with the locations of the built-in compressors, and import each on
+first use. This module therefore imports no compressor, and one compressor can use it to
+decode the payloads of another.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from inspect import isclass, ismodule
-from typing import TypeVar
+from collections import UserDict
+from collections.abc import Iterator, MutableMapping
+from functools import cache
+from typing import Any, TypeVar, cast
 
 from ..errors import SettingError
+from ..runtime.lazy_names import import_location
 from ..types import Compressor, Kind
+from .builtin import BY_CODE, BY_NAME
 
 _Class = TypeVar("_Class", bound=type[Compressor])
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
+_import_once = cache(import_location)
+
+
+class _LazyTable(UserDict[_Key, _Value | Any]):
+    """A dict in which a string stands for the value at that location."""
+
+    def __getitem__(self, key: _Key) -> _Value:
+        entry = self.data[key]
+        value = _import_once(entry, __package__) if isinstance(entry, str) else entry
+        return cast(_Value, value)
+
+
+class _Decoders(MutableMapping[Kind, type[Compressor]]):
+    """Stores classes by their kind's code, which is known before they are imported."""
+
+    def __init__(self) -> None:
+        self._by_code = _LazyTable[int, type[Compressor]](BY_CODE)
+
+    def __getitem__(self, kind: Kind) -> type[Compressor]:
+        if KINDS.get(kind.code) != kind:
+            raise KeyError(kind)
+        return self._by_code[kind.code]
+
+    def __setitem__(self, kind: Kind, cls: type[Compressor]) -> None:
+        self._by_code[kind.code] = cls
+
+    def __delitem__(self, kind: Kind) -> None:
+        del self._by_code[kind.code]
+
+    def __iter__(self) -> Iterator[Kind]:
+        return (KINDS[code] for code in self._by_code)
+
+    def __len__(self) -> int:
+        return len(self._by_code)
+
 
 #: Compressor classes by their name in spec strings.
-COMPRESSORS: dict[str, type[Compressor]] = {}
+COMPRESSORS = _LazyTable[str, type[Compressor]](BY_NAME)
 #: The class that decodes each payload kind.
-DECODERS: dict[Kind, type[Compressor]] = {}
+DECODERS = _Decoders()
 #: The payload kinds by code. Readers use `decoders.KINDS`, which also finds plugins.
-KINDS: dict[int, Kind] = {}
+KINDS = _LazyTable[int, Kind]({code: f"{cls}.kind" for code, cls in BY_CODE.items()})
 
 
 def register(cls: _Class) -> _Class:
@@ -51,19 +92,6 @@ def register(cls: _Class) -> _Class:
         register_kind(cls.kind, cls)
     COMPRESSORS[name] = cls
     return cls
-
-
-def register_exports(namespace: Mapping[str, object], unnamed: type) -> list[str]:
-    """Register a package's compressors except ``unnamed``; return its public names."""
-    exports = {
-        name: value
-        for name, value in namespace.items()
-        if not name.startswith("_") and not ismodule(value)
-    }
-    for value in exports.values():
-        if isclass(value) and issubclass(value, Compressor) and value is not unnamed:
-            register(value)
-    return sorted(exports)
 
 
 def list_examples(name: str) -> tuple[str, ...]:

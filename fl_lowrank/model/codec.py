@@ -179,7 +179,7 @@ class ModelCodec:
             self.compressors = [spec]
         else:
             self.patterns, compressors = _parse_rules_cached(
-                spec, tuple(COMPRESSORS.values())
+                spec, tuple(COMPRESSORS.data.values())
             )
             self.compressors = list(compressors)
         self.shared_compressor = _find_shared(self.compressors)
@@ -505,13 +505,13 @@ def _find_shared(compressors: Sequence[Compressor]) -> Waterfill | None:
 
 # Cached, since all messages of a run use the same few spec strings.
 @lru_cache(maxsize=64)
-def _parse_rules_cached(text: str, classes: tuple[type[Compressor], ...]) -> Rules:
+def _parse_rules_cached(text: str, entries: tuple[object, ...]) -> Rules:
     """Parse and validate the rules of a spec string.
 
-    ``classes`` is only part of the cache key, since a plugin may later register another
-    class under the same name.
+    The registry's ``entries`` are only part of the cache key, since a plugin may later
+    register another class under the same name.
     """
-    del classes
+    del entries
     rules = parse_rules(text)
     if isinstance(rules, Compressor):
         return (), (rules,)

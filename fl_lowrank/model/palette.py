@@ -13,7 +13,6 @@ from torch import Tensor
 
 from ..compressors.common import cast_and_reshape, require_valid
 from ..compressors.dense import Identity
-from ..compressors.registry import register_kind
 from ..rng import Rng
 from ..sampling import find_levels
 from ..types import Coding, Field, Kind, Payload, State
@@ -59,6 +58,3 @@ class Palette(Identity):
         is_valid = is_complete and low >= 0 and high < len(levels)
         require_valid(is_valid, payload, f"codes up to {high} for {len(levels)} values")
         return cast_and_reshape(payload, levels[payload.tensor("codes").long()])
-
-
-register_kind(PALETTE, Palette)

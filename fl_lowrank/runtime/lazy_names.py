@@ -5,13 +5,19 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable, Mapping
+from functools import cache
 from importlib import import_module
+from importlib.util import resolve_name
+from operator import attrgetter
+from pkgutil import iter_modules
 
 
 def import_on_use(
     module: str, names: Mapping[str, str] = {}, deprecated: Mapping[str, str] = {}
 ) -> Callable[[str], object]:
     """Return a ``__getattr__`` for a module, so that unused features cost no import.
+
+    The modules of a package are imported on use too, without being listed.
 
     Parameters
     ----------
@@ -25,16 +31,38 @@ def import_on_use(
     """
 
     def get(name: str) -> object:
-        if name not in names and name not in deprecated:
-            raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        path, _, attribute = (names.get(name) or deprecated[name]).partition(":")
-        source = import_module(path, sys.modules[module].__package__)
+        package = sys.modules[module].__package__
+        if name in names:
+            return import_location(names[name], package)
         if name in deprecated:
-            replacement = f"{source.__name__}.{attribute}".rstrip(".")
+            replacement = resolve_name(deprecated[name], package).replace(":", ".")
             warn_deprecated(name, replacement)
-        return getattr(source, attribute) if attribute else source
+            return import_location(deprecated[name], package)
+        if not name.startswith("_") and name in _list_modules(module):
+            return import_module(f"{module}.{name}")
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return get
+
+
+def build_dir(package: str) -> Callable[[], set[str]]:
+    """Return a ``__dir__`` that includes the names that a package has yet to import."""
+    namespace = vars(sys.modules[package])
+    return lambda: {*namespace, *namespace["__all__"], *_list_modules(package)}
+
+
+def import_location(location: str, package: str | None) -> object:
+    """Import ``.module`` or ``.module:attribute``, relative to a package."""
+    path, _, attribute = location.partition(":")
+    source = import_module(path, package)
+    return attrgetter(attribute)(source) if attribute else source
+
+
+@cache
+def _list_modules(package: str) -> list[str]:
+    """Return the names of a package's public modules; none for a plain module."""
+    modules = iter_modules(vars(sys.modules[package]).get("__path__", []))
+    return [module.name for module in modules if not module.name.startswith("_")]
 
 
 def warn_deprecated(old: str, replacement: str) -> None:

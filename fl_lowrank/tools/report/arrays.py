@@ -12,11 +12,9 @@ from torch import Tensor
 
 from ...errors import InputError
 from ...runtime.mps import move_off_mps
+from .. import MAX_ENTRIES
 
 Array: TypeAlias = Tensor | NDArray[Any]
-
-#: Maximum number of entries when densifying; a sparse tensor can declare any shape.
-MAX_ENTRIES = 1 << 28
 
 
 def is_array(value: object) -> TypeGuard[Array]:

@@ -72,8 +72,8 @@ def test_every_class_is_registered_and_exported() -> None:
     assert len(CLASSES) >= 44
     for cls in CLASSES:
         name, module = cls.__name__, cls.__module__.removeprefix(compressors.__name__)
-        line = f"from {module} import {name} as {name}"
-        assert name in compressors.__all__, f"add `{line}` to compressors/__init__.py"
+        line = f"{module}:{name}"
+        assert name in compressors.__all__, f"add `{line}` to BY_NAME in builtin.py"
         assert cls is Then or COMPRESSORS[cls.name] is cls
         assert name in fll.__all__
         assert getattr(fll, name) is cls
@@ -93,8 +93,17 @@ def test_every_compressor_has_a_row_in_the_manual() -> None:
 
 
 def test_every_kind_has_a_decoder() -> None:
-    missing = [kind.name for kind in KINDS if kind not in registry.DECODERS]
-    assert not missing, f"set {missing} as the `kind` of a registered class"
+    missing = {kind.code: kind.name for kind in KINDS if kind not in registry.DECODERS}
+    assert not missing, f"add the classes of {missing} to BY_CODE in builtin.py"
+
+
+def test_tables_hold_what_registering_each_class_would_enter() -> None:
+    before = dict(COMPRESSORS), dict(registry.DECODERS), dict(registry.KINDS)
+    for cls in set(CLASSES) - {Then}:
+        registry.register(cls)  # raises for a duplicate name or code
+    assert before == (COMPRESSORS, registry.DECODERS, registry.KINDS)
+    assert all(cls.name == name for name, cls in COMPRESSORS.items())
+    assert all(kind.code == code for code, kind in registry.KINDS.items())
 
 
 def test_contract_tests_cover_every_compressor_and_format() -> None:
@@ -128,17 +137,14 @@ def test_wire_codes_never_change_and_new_ones_are_derived_from_names() -> None:
     ("new_name", "message"),
     [("topk", "already called 'topk'"), ("twin", "code 2, which is taken by 'sparse'")],
 )
-def test_duplicate_name_or_code_fails_when_the_package_is_imported(
-    new_name: str, message: str
-) -> None:
+def test_duplicate_name_or_code_is_refused(new_name: str, message: str) -> None:
     @dataclass(frozen=True)
     class Twin(fll.TopK):
         name: ClassVar[str] = new_name
         kind: ClassVar[Kind] = replace(fll.TopK.kind, name="twin")
 
-    namespace = {"__package__": compressors.__name__, "Twin": Twin}
     with pytest.raises(SettingError, match=message):
-        exec(inspect.getsource(compressors), namespace)
+        registry.register(Twin)
     assert COMPRESSORS.get(new_name) is not Twin
 
 

@@ -27,6 +27,7 @@ from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import encode_exact
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.research import bounds
+from fl_lowrank.tools import command_tables
 from fl_lowrank.tools.report import (
     DEFAULT,
     EXAMPLES,
@@ -663,13 +664,13 @@ def test_bandwidth_report_comments_on_the_default_compressor(
 
 def test_rows_appear_as_they_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     output: list[str] = []
-    measured = command.measure
+    measured = command_tables.measure
 
     def measure(text: str, x: torch.Tensor) -> Row:
         output.append(f"measure {text}")
         return measured(text, x)
 
-    monkeypatch.setattr(command, "measure", measure)
+    monkeypatch.setattr(command_tables, "measure", measure)
     monkeypatch.setattr("builtins.print", lambda text, **_: output.append(text))
     assert run("--shape", "9,9", "--compressor", "f16()", "--compressor", "sign()") == 0
     kinds = [line.partition(" ")[0] for line in output[3:]]

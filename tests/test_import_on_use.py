@@ -1,0 +1,235 @@
+"""A process imports only what it uses. These tests count modules in new processes."""
+
+from __future__ import annotations
+
+import copy
+import os
+import pickle
+import subprocess
+import sys
+from pathlib import Path
+from typing import get_type_hints
+
+import numpy as np
+import pytest
+import torch
+from flwr.app import Context, RecordDict
+from flwr.client import NumPyClient
+from flwr.client.mod import secaggplus_mod
+from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import LegacyContext, ServerConfig
+from flwr.server import strategy as legacy
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.serverapp.strategy import FedAvg
+
+import fl_lowrank as fll
+from fl_lowrank import clients
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.clients.serving import build_loader
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
+from simulations.runner import local_ray
+from tests.support import bare_client
+from tests.support.small_runs import record_of
+from tests.support.sources import ROOT
+
+WEIGHTS = np.random.default_rng(0).standard_normal((100, 100), np.float32)
+_PROGRAM = """
+import pickle, sys
+given = pickle.load(sys.stdin.buffer)
+{code}
+print("MODULES", *sys.modules)
+"""
+
+
+def list_imports(code: str, given: object = None, **options) -> set[str]:
+    """Run code in a new process, with the variable ``given``; return its modules."""
+    command = [sys.executable, "-c", _PROGRAM.format(code=code)]
+    data = pickle.dumps(given)
+    output = subprocess.check_output(command, input=data, cwd=ROOT, **options)
+    return set(output.decode().rpartition("MODULES")[2].split())
+
+
+def make_recording_grid(app: ClientApp, calls: list) -> LoopbackGrid:
+    """Return a grid that adds each message and its Context to ``calls``."""
+
+    def record(message, context):
+        calls.append(copy.deepcopy((message, context)))
+        return app(message, context)
+
+    return LoopbackGrid(record, 4, raise_errors=True)
+
+
+def record_last_round(strategy) -> list:
+    calls = []
+    grid = make_recording_grid(bare_client.build_app(CompressionMod()), calls)
+    strategy.start(grid, record_of(w=WEIGHTS), 2)
+    return calls[-4:]
+
+
+@pytest.fixture(scope="module")
+def default_calls() -> list:
+    return record_last_round(Compressed(FedAvg(fraction_evaluate=0.0), seed=0))
+
+
+def test_package_lists_its_names_without_pytorch() -> None:
+    code = """
+import fl_lowrank as fll
+from fl_lowrank import build_initial_model, errors
+assert {*fll.__all__, "Svd", "types", "wire"} <= set(dir(fll))
+assert {"Svd", "lowrank"} <= set(dir(fll.compressors))
+assert not hasattr(fll, "missing")
+"""
+    assert "torch" not in list_imports(code)
+
+
+@pytest.mark.parametrize("flag", ["--version", "--help"])
+def test_command_answers_without_pytorch(flag: str) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "fl_lowrank", flag]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert "fl-lowrank" in done.stdout
+    assert "fl_lowrank.errors" in done.stderr
+    assert not {"torch", "PyTorch."} & set(done.stderr.split())
+
+
+def test_mod_with_any_setting_passes_plain_messages_without_pytorch() -> None:
+    code = """
+import numpy as np
+from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
+from tests.support.bare_client import answer
+
+class OwnMod(CompressionMod):
+    pass
+
+for mod in (
+    OwnMod(),
+    CompressionMod(print, "~/state", "gpu", [np.ones(3)]),
+    CompressionMod(memory=ContextHome(), initial_arrays=True),
+    CompressionMod(memory=FileHome(), initial_arrays=list),
+):
+    assert answer(given, pickle.loads(pickle.dumps(mod))).array_records
+"""
+    call, *_ = record_last_round(FedAvg(fraction_evaluate=0.0))
+    assert "torch" not in list_imports(code, call)
+
+
+def test_secure_stages_without_a_model_import_no_pytorch() -> None:
+    class Client(NumPyClient):
+        def fit(self, parameters, config):
+            return [0.99 * x for x in parameters], 100, {}
+
+    mods, calls = [CompressionMod(), secaggplus_mod], []
+    app = ClientApp(lambda context: Client().to_client(), mods=mods)
+    grid = make_recording_grid(app, calls)
+    initial = ndarrays_to_parameters([WEIGHTS])
+    strategy = Compressed(
+        legacy.FedAvg(fraction_evaluate=0, initial_parameters=initial)
+    )
+    context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
+    workflow = DefaultWorkflow(SecAggPlusWorkflow(3, 2))
+    workflow(grid, LegacyContext(context, ServerConfig(2), strategy))
+    stages = {x[0].content.get("secaggplus_configs", {}).get("stage"): x for x in calls}
+    code = """
+from flwr.client.mod import secaggplus_mod
+from fl_lowrank.clients import CompressionMod
+from tests.support.bare_client import answer
+
+for stage in "setup", "share_keys", "unmask":
+    assert answer(given[stage], CompressionMod(), secaggplus_mod)["secaggplus_configs"]
+"""
+    assert "torch" not in list_imports(code, stages)
+
+
+@pytest.mark.ci
+def test_first_messages_in_threads_import_no_unused_family(default_calls) -> None:
+    code = """
+from concurrent.futures import ThreadPoolExecutor
+from fl_lowrank.clients import CompressionMod
+from tests.support.bare_client import train
+
+sys.setswitchinterval(1e-5)
+with ThreadPoolExecutor(len(given)) as pool:
+    types = pool.map(train, given, [CompressionMod()] * len(given))
+    assert set(types) == {"fl-lowrank/1"}
+"""
+    ours = [x for x in list_imports(code, default_calls) if x.startswith("fl_lowrank")]
+    unused = "sketch", "spherical", "svd", "eden", "qsgd", "by_importance", "legacy"
+    assert not [name for name in ours if name.endswith(unused)]
+    assert len(ours) <= 180  # release 0.13 imported 209
+
+
+@pytest.mark.ci
+def test_threads_can_use_all_names_at_once() -> None:
+    code = """
+from concurrent.futures import ThreadPoolExecutor
+import fl_lowrank as fll
+
+sys.setswitchinterval(1e-5)
+with ThreadPoolExecutor(len(fll.__all__)) as pool:
+    values = list(pool.map(lambda name: getattr(fll, name), fll.__all__))
+from fl_lowrank import *
+assert all(globals()[name] is value for name, value in zip(fll.__all__, values))
+"""
+    assert "fl_lowrank.compressors.spherical" in list_imports(code)
+
+
+@pytest.mark.ci
+def test_compressor_is_imported_when_something_names_it() -> None:
+    code = """
+import dataclasses, pytest
+import fl_lowrank as fll
+
+with pytest.raises(fll.errors.SpecError, match="did you mean spherical"):
+    fll.parse("spherikal()")
+assert str(fll.parse("SVD(rank=2)")) == "svd(rank=2)"
+assert fll.decode(fll.unpack(given)).tolist() == [1.0, -1.0]
+for members, text in (
+    ({"name": "nf4"}, "Nf4 is already called"),
+    ({"name": "twin", "kind": dataclasses.replace(fll.TopK.kind, code=12)}, "'eden'"),
+):
+    with pytest.raises(fll.errors.SettingError, match=text):
+        fll.register(type("Twin", (fll.TopK,), members))
+"""
+    payload, _ = fll.Sign().encode(torch.tensor([1.0, -1.0]), {}, fll.rng.stream(0))
+    ours = [x for x in list_imports(code, fll.pack(payload)) if ".compressors." in x]
+    names = {name.rpartition(".")[2] for name in ours}
+    assert {"svd", "sign"} <= names
+    assert not {"spherical", "sketch", "tucker", "qsgd"} & names
+
+
+@pytest.mark.slow
+def test_first_use_in_a_ray_actor(default_calls, tmp_path: Path) -> None:
+    pytest.importorskip("ray")
+    code = """
+import ray
+from fl_lowrank.clients import CompressionMod
+from tests.support.bare_client import train
+
+@ray.remote
+class Actor:
+    def serve(self, call, mod):
+        return "fl_lowrank.types" in sys.modules, train(call, mod)
+
+ray.init(num_cpus=1, include_dashboard=False)
+actor = Actor.remote()
+assert ray.get(actor.serve.remote(given, CompressionMod())) == (False, "fl-lowrank/1")
+"""
+    home = tmp_path / "home"
+    local_ray.make_home(home)
+    environment = local_ray.local_environment(os.environ, home) | local_ray.NO_REPORTS
+    modules = list_imports(code, default_calls[0], env=environment)
+    assert "fl_lowrank.types" not in modules
+
+
+@pytest.mark.parametrize("setting", [None, False, True, list, record_of(w=WEIGHTS)])
+def test_mod_that_release_0_13_has_pickled_keeps_its_initial_arrays(setting) -> None:
+    mod = CompressionMod.__new__(CompressionMod)
+    state = {"memory": "auto", "gradient": None, "device": "auto"}
+    vars(mod).update(state, _initial=build_loader(setting))
+    assert pickle.loads(pickle.dumps(mod)).initial_arrays == setting
+
+
+def test_names_and_annotations_of_the_clients_resolve() -> None:
+    assert set(clients.__all__) <= set(dir(clients))
+    assert "Tensor" in str(get_type_hints(CompressionMod.__init__)["gradient"])

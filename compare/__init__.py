@@ -9,7 +9,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from fl_lowrank.runtime.lazy_names import import_on_use
+from fl_lowrank.runtime.lazy_names import build_dir, import_on_use
 
 if __name__ == "compare":  # the folder's name in a clone means the same package
     sys.modules[__name__] = import_module("fl_lowrank.compare")
@@ -32,5 +32,6 @@ else:
             "compare_app": ".runs:compare_app",
         },
     )
+    __dir__ = build_dir(__name__)
 
 __all__ = ["AppError", "Comparison", "Effect", "RunRecord", "Verdict", "compare_app"]

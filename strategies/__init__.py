@@ -6,7 +6,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from fl_lowrank.runtime.lazy_names import import_on_use
+from fl_lowrank.runtime.lazy_names import build_dir, import_on_use
 
 if __name__ == "strategies":  # the folder's name in a clone means the same package
     sys.modules[__name__] = import_module("fl_lowrank.strategies")
@@ -33,6 +33,7 @@ else:
             "Moments": ".moments:Moments",
         },
     )
+    __dir__ = build_dir(__name__)
 
 __all__ = [
     "AsynchronousGossip",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import fields, replace
-from functools import wraps
+from functools import cached_property, wraps
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -14,6 +14,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from fl_lowrank.compat.presets import upgrade_wrapper
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode
@@ -24,7 +25,6 @@ from fl_lowrank.parsing import values
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.types import Compressor
 
-from . import overrides
 from .aggregation.inbox import Inbox
 from .aggregation.patience import Patience
 from .aggregation.round import Round
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 _Start = TypeVar("_Start", bound=Callable[..., Result])
 
 #: Names that return a setting, even if the inner strategy has such an attribute.
-_SETTINGS = frozenset(field.name for field in fields(Settings)) - {"who", "resume"}
+_SETTINGS = {field.name for field in fields(Settings)} - {"who", "resume", "arguments"}
 _CLASH = (
     "Compressed: %(name)s is an attribute of both Compressed and %(inner)s. "
     "strategy.%(name)s refers to that of %(owner)s; use strategy.inner.%(name)s for "
@@ -131,10 +131,12 @@ class Compressed(Strategy):
         ``"topk(fraction=cosine(0.5, 0.01, rounds=100))"`` (see `fl_lowrank.schedules`).
         ``"auto"`` selects the compressor of ``preset``, which by default compresses up
         to 100x within an error target, and tightens that target where an app needs it.
-        A written spec string holds as written, but a rule may keep the preset, as in
+        A written spec string replaces the preset, but a rule may keep it, as in
         ``"head.*: f16(); *: auto"``.
         ``"identity()"`` sends updates losslessly. ``None`` or ``"none"`` leaves all
-        messages as in plain Flower, and only counts their bytes.
+        messages as in plain Flower, and only counts their bytes; ``personal`` then has
+        no effect. The ``uplink`` of another wrapper brings its ``exact`` and
+        ``personal``, to which these arguments add, and its preset, unless you give one.
     feedback : str
         The error-feedback method, with optional settings as in
         ``"ef21sgdm(momentum=0.1)"``; see `fl_lowrank.feedback`. With ``"ef"``, each
@@ -149,12 +151,13 @@ class Compressed(Strategy):
         updates. ``"auto"`` is off for a model below 16 kB or a lossless uplink.
         ``True`` is always on, and never coarser than the default preset.
         ``None``, ``False``, ``"none"`` and ``"identity()"`` turn it off. For clients to
-        train exactly the global model, also set ``feedback="ef(ahead=0)"``.
+        train exactly the global model, also set ``feedback="ef(ahead=0)"``. The
+        ``downlink`` of another wrapper counts as a written spec string.
     preset : str
         What ``"auto"`` selects in both directions. ``"default"`` puts accuracy first.
-        ``"compact"`` sends fewer bytes, most of all in fine-tuning, and trains a little
-        more slowly. ``"precise"`` sends more bytes, for apps that lose accuracy with
-        the default.
+        ``"compact"`` sends fewer bytes, most of all in fine-tuning, and can cost
+        several points of accuracy. ``"precise"`` sends more bytes, for apps that lose
+        accuracy with the default.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that
@@ -178,11 +181,14 @@ class Compressed(Strategy):
         Message API. By default the compressors use 0, and each run draws its sampling
         seed from Python's ``random``, so ``random.seed()`` decides, as with plain
         Flower. Ray draws from that generator too, so only an explicit seed repeats a
-        simulation on Ray. A resumed run keeps the seed that it has drawn.
+        simulation on Ray. The seed is drawn once, at ``start``: reseeding ``random``
+        during the run changes no sample, and a job that restores a saved state of
+        ``random`` samples other clients than an unbroken job. A run that resumes from
+        its checkpoint keeps the seed that it has drawn.
     node_timeout : float
-        Seconds to wait for enough nodes before the run ends with an error. With the
-        default value, a run that has had a usable reply only warns at this interval,
-        and keeps waiting. In the legacy API, seconds to wait for a client's
+        Seconds to wait for enough nodes before the run ends with an error. Unless you
+        set it, a run that has had a usable reply only warns at this interval, and
+        keeps waiting. In the legacy API, seconds to wait for a client's
         registration, unless the app's ``round_timeout`` is shorter.
     checkpoint : str or Path, optional
         A file that is replaced after every round, and from which a run can resume. It
@@ -220,7 +226,7 @@ class Compressed(Strategy):
         this.
     registration : bool
         Whether a new client is asked for its client key and version before its first
-        round, which takes about ten seconds in a deployment. With ``False``, clients
+        round, which starts one more process in a deployment. With ``False``, clients
         are known by their node IDs, and receive the initial model even if they have it.
         All clients must then run this release, with ``CompressionMod()`` as their first
         mod or with ``CompressedClient``. Simulations of the Message API always
@@ -306,7 +312,8 @@ class Compressed(Strategy):
             # in its own __init__, so __new__ cannot choose the class.
             self.__class__ = _with_legacy_api(type(self))
         self.inner = cast(Strategy, inner)
-        self._arguments: dict[str, Any] = {}
+        #: The arguments as the user has written them, which attributes return.
+        self._keywords: dict[str, Any] = {}
         self._update_settings(
             uplink=uplink,
             feedback=feedback,
@@ -340,16 +347,21 @@ class Compressed(Strategy):
 
     def _update_settings(self, **changes: Any) -> None:
         """Parse the arguments with ``changes``; if they are invalid, change nothing."""
-        arguments = self._arguments | {
+        keywords = self._keywords | {
             name: tuple(value) if isinstance(value, Iterator) else value
             for name, value in changes.items()
         }
-        arguments["linear"] = values.parse_optional(
-            values.parse_bool, "Compressed", "linear", arguments["linear"]
-        )
-        adjusted = overrides.active.adjust_arguments(arguments)
-        self._run_settings = Settings.parse("Compressed", self.inner, **adjusted)
-        self._arguments = arguments
+        self._run_settings = Settings.parse("Compressed", self.inner, keywords)
+        self._keywords = keywords
+
+    @cached_property
+    def _run_settings(self) -> Settings:
+        """The settings of the next run; derived here only for an old pickle."""
+        return Settings.parse("Compressed", self.inner, self._keywords)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        unset = {"preset": DEFAULT_PRESET, "node_timeout": DEFAULT_NODE_TIMEOUT}
+        vars(self).update(upgrade_wrapper(state, **unset))
 
     @property
     def ledger(self) -> Ledger:
@@ -404,7 +416,8 @@ class Compressed(Strategy):
 
         Each call starts a new run with zero residuals and an empty ledger, unless it
         resumes a run. The training metrics of each round also include its byte counts,
-        except under a key that the app reports itself; see `Ledger.round`.
+        except under a key that the app reports itself; see `Ledger.round`. If the
+        app's strategy has its own ``start``, the counts are only in `ledger`.
 
         Parameters
         ----------
@@ -453,7 +466,8 @@ class Compressed(Strategy):
         settings = self._run_settings.with_uplink(
             metrics_only=traits.ignores_evaluation_arrays(self.inner)
         )
-        settings.resume = values.parse_path(resume) or settings.resume
+        resume = values.parse_path(resume) or settings.resume
+        settings = replace(settings, resume=resume)
         is_loop = settings.resume is None and self._is_called_in_loop(initial_arrays)
         overlaps = self._can_overlap_evaluation(grid, should_stop)
         run = Run(
@@ -476,8 +490,11 @@ class Compressed(Strategy):
         # Connect to the clients.
         grid = with_nonblocking_pull(grid)
         if run.compresses:
-            # Subclasses need the fitted uplink to read replies.
-            self._run_settings.uplink = run.state.uplink
+            # Subclasses need the model's lossless arrays to read replies.
+            fitted = run.state.uplink
+            self._run_settings = self._run_settings.with_uplink(
+                exact=fitted.exact, names_statistics=fitted.names_statistics
+            )
             grid = ResendingGrid(with_coalescing(grid, run.state.registry), run)
         if is_deployed():
             run.cache_models_on_clients()
@@ -551,7 +568,7 @@ class Compressed(Strategy):
         """
         settings = replace(self._run_settings, who="CompressedGrid", linear=False)
         resume = values.parse_path(given.pop("resume", None))
-        settings.resume = resume or settings.resume
+        settings = replace(settings, resume=resume or settings.resume)
         evict = given.pop("evict", ())
 
         # The app's start() may have any signature, so arguments are found by type.
@@ -603,13 +620,14 @@ class Compressed(Strategy):
 
     def __getattr__(self, name: str) -> Any:
         """Return a setting, or an attribute of the inner strategy."""
-        if name in ("inner", "_run_settings", "_arguments") or name.startswith("__"):
+        if name in ("inner", "_run_settings", "_keywords") or name.startswith("__"):
             raise AttributeError(name)
         if name in _SETTINGS:
             self._report_clash(name, "Compressed")
             return getattr(self._run_settings, name)
-        if name in self._arguments and not hasattr(self.inner, name):
-            return self._arguments[name]
+        if name in self._keywords and not hasattr(self.inner, name):
+            value = self._keywords[name]
+            return str(value) if name == "preset" else value  # passing it on gives it
         return getattr(self.inner, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -618,7 +636,7 @@ class Compressed(Strategy):
             super().__setattr__(name, value)
         elif name not in _SETTINGS and hasattr(self.inner, name):
             self._set_on_inner(name, value)
-        elif name in self._arguments:
+        elif name in self._keywords:
             self._report_clash(name, "Compressed")
             self._set_setting(name, value)
         elif name in _SETTINGS:
@@ -633,7 +651,7 @@ class Compressed(Strategy):
             log(WARNING, _SET_DURING_RUN, name)
 
     def _set_on_inner(self, name: str, value: Any) -> None:
-        if name in self._arguments:
+        if name in self._keywords:
             self._report_clash(name, type(self.inner).__name__)
         setattr(self.inner, name, value)
 

@@ -1,9 +1,9 @@
-"""Parses and validates the settings of `Compressed` and `CompressedGrid`."""
+"""The `Arguments` that a user gives to a wrapper, and the `Settings` of its runs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, fields, replace
 from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeAlias
@@ -24,11 +24,11 @@ from fl_lowrank.feedback_state.update_statistics import NormLimit
 from fl_lowrank.parsing import values
 from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.rules import resolve_auto
-from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
+from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.types import Compressor
 
+from . import overrides
 from .inner import traits
-from .precision.auto_rules import parse_auto
 from .precision.downlink_setting import parse_downlink
 from .precision.uplink import Uplink
 
@@ -45,193 +45,160 @@ class _Default(str):
     """A default argument, which differs by its type from the same explicit value."""
 
 
-#: The defaults that the signatures of all wrappers show. The strategy may replace the
-#: first two, unless the user has passed them.
+class _DefaultNumber(float):
+    """The same for a number."""
+
+
+#: The defaults that the signatures of all wrappers show.
 DEFAULT_FEEDBACK: str = _Default("ef")
 DEFAULT_WEIGHT_KEY: str = _Default("num-examples")
-DEFAULT_PRESET = "default"
+DEFAULT_PRESET: str = _Default("default")
 DEFAULT_SCALE_KEY = "lr"
-DEFAULT_NODE_TIMEOUT = 600.0
+DEFAULT_NODE_TIMEOUT: float = _DefaultNumber(600.0)
 DEFAULT_MAX_NORM = 1000.0
 
 
-@dataclass
-class Settings:
-    """The validated settings of a run; `Compressed` documents each of them.
+@dataclass(frozen=True)
+class _UsedAsGiven:
+    """The arguments on which neither the strategy nor the model has any effect."""
+
+    who: str  # the wrapper's name, for log and error messages
+    scale_key: str
+    seed: int | None
+    node_timeout: float
+    checkpoint: Path | None
+    resume: Path | None
+    evict_after: int | None
+    max_norm: float | None
+    moments: Moments | None
+    registration: bool
+    replays: bool | None  # None for "auto"
+
+
+@dataclass(frozen=True)
+class Arguments(_UsedAsGiven):
+    """What the user has given; `Compressed` documents each argument.
+
+    ``feedback``, ``preset``, ``weight_key`` and ``linear`` are None unless given. Spec
+    strings stay text, since they can be parsed only once ``auto`` has a meaning.
+    """
+
+    uplink: str | Compressor | Uplink | None
+    downlink: str | Compressor | bool | None
+    feedback: Feedback | None
+    preset: str | None
+    exact: tuple[str, ...]
+    personal: tuple[str, ...]
+    weight_key: str | None
+    linear: bool | None
+    memory: MemoryMode
+    memory_dir: Path | None
+    wraps_grid: bool  # whether the app's own loop receives each reply
+
+    @classmethod
+    def parse(cls, who: str, keywords: Mapping[str, Any], *, wraps_grid: bool) -> Self:
+        """Validate each keyword by itself. Numbers and flags may be strings."""
+        given = {k: v for k, v in keywords.items() if not isinstance(v, _Default)}
+
+        def parse_optional(read: Any, name: str, **limits: float) -> Any:
+            return values.parse_optional(read, who, name, given.get(name), **limits)
+
+        uplink, downlink = given["uplink"], given["downlink"]
+        feedback, timeout = given.get("feedback"), given["node_timeout"]
+        if values.is_none(uplink, empty=False):
+            uplink = None
+        if "feedback" in given and not isinstance(feedback, Feedback):
+            feedback = feedbacks.named(feedback)
+        if not isinstance(timeout, _DefaultNumber):
+            timeout = values.parse_float(who, "node_timeout", timeout, least=0)
+        return cls(
+            who=who,
+            scale_key=given["scale_key"],
+            seed=parse_optional(values.parse_int, "seed"),
+            node_timeout=timeout,
+            checkpoint=values.parse_path(given["checkpoint"]),
+            resume=values.parse_path(given["resume"]),
+            evict_after=parse_optional(values.parse_int, "evict_after", least=1),
+            max_norm=NormLimit(parse_optional(values.parse_float, "max_norm")).factor,
+            moments=_parse_moments(who, given["moments"], uplink),
+            registration=values.parse_bool(who, "registration", given["registration"]),
+            replays=_parse_replays(who, given["replays"]),
+            uplink=uplink,
+            downlink=str(downlink) if isinstance(downlink, Scheduled) else downlink,
+            feedback=feedback,
+            preset=_parse_preset(who, given["preset"]) if "preset" in given else None,
+            exact=_parse_patterns(given["exact"]),
+            personal=_parse_patterns(given["personal"]),
+            weight_key=given.get("weight_key"),
+            linear=parse_optional(values.parse_bool, "linear"),
+            memory=parse_memory_mode(given["memory"]),
+            memory_dir=values.parse_path(given["memory_dir"]),
+            wraps_grid=wraps_grid,
+        )
+
+
+@dataclass(frozen=True)
+class Settings(_UsedAsGiven):
+    """What a run uses, as `derive_settings` returns it.
 
     Attributes
     ----------
-    who : str
-        Name of the wrapper, for log and error messages.
     uplink : Uplink, optional
         The compressor together with ``exact`` and ``personal``. None leaves all
         messages unchanged.
     downlink : Scheduled, optional
         The compressor of the global model. None sends the model uncompressed.
-    auto_uplink : bool
-        Whether the uplink is a bare ``"auto"``, whatever the strategy has made of that.
-    auto_downlink : bool
-        Whether the downlink is ``"auto"``, which sends tiny models uncompressed.
-    has_default_downlink : bool
-        Whether the library has chosen the downlink's compressor, and may change it.
-    seed : int, optional
-        None lets `Run` draw the seed of client sampling.
-    replays : bool, optional
-        None for ``"auto"``, which `Run` resolves.
-    has_server_optimizer, is_private : bool
-        Whether the strategy amplifies updates, and provides differential privacy.
-    has_adaptive_optimizer : bool
-        Whether the server optimizer is FedAdam or a relative.
-    has_clipping_defaults : bool
-        Whether a default has been replaced, because clients clip their updates.
-    preset_name : str
-        A key of `PRESETS`.
-    is_clipped : bool
-        Whether the strategy relies on client-side clipping.
     variates_downlink : Scheduled, optional
         What replaces a default downlink once the messages show control variates.
+    auto_uplink, auto_downlink : bool
+        Whether the argument is a bare ``"auto"``.
+    has_default_downlink : bool
+        Whether the library has chosen the downlink's compressor, and may change it.
+    has_server_optimizer, has_adaptive_optimizer : bool
+        Whether the strategy amplifies updates, and does so as FedAdam does.
+    is_private, is_clipped : bool
+        Whether the strategy provides differential privacy, and lets clients clip.
+    has_clipping_defaults : bool
+        Whether a default has been replaced, because clients clip their updates.
     """
 
-    who: str
+    arguments: Arguments = field(compare=False, repr=False)
     uplink: Uplink | None
     feedback: Feedback
     downlink: Scheduled | None
+    linear: bool
+    memory: MemoryMode
+    memory_dir: Path | None
     auto_uplink: bool
     auto_downlink: bool
     has_default_downlink: bool
-    scale_key: str
-    linear: bool
-    seed: int | None
-    node_timeout: float
-    checkpoint: Path | None
-    resume: Path | None
-    memory: MemoryMode
-    memory_dir: Path | None
-    evict_after: int | None
-    max_norm: float | None
-    moments: Moments | None
-    registration: bool
-    replays: bool | None
     has_server_optimizer: bool
     has_adaptive_optimizer: bool
     is_private: bool
     has_clipping_defaults: bool
-    preset_name: str = DEFAULT_PRESET
+    # The pickled runs of earlier releases lack the fields with defaults.
+    preset_name: str = "default"
     is_clipped: bool = False
     variates_downlink: Scheduled | None = None
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        uplink = state["uplink"]
-        # Releases before 0.13 did not store this field.
-        self.auto_uplink = state["has_clipping_defaults"] or (
-            uplink is not None and uplink.is_default
-        )
-        vars(self).update(state)
-
-    @classmethod
+    @staticmethod
     def parse(
-        cls,
         who: str,
         strategy: Strategy | None,
+        keywords: dict[str, Any],
         *,
-        uplink: str | Compressor | Uplink | None,
-        feedback: str | Feedback | None,
-        downlink: str | Compressor | Scheduled | bool | None,
-        preset: str,
-        exact: ArraySelection,
-        personal: ArraySelection,
-        scale_key: str,
-        seed: int | None,
-        node_timeout: float,
-        checkpoint: str | Path | None,
-        resume: str | Path | None,
-        memory: str,
-        memory_dir: str | Path | None,
-        evict_after: int | None,
-        max_norm: float | None,
-        moments: bool | Moments | None,
-        registration: bool,
-        replays: bool | str | None,
-        weight_key: str = DEFAULT_WEIGHT_KEY,
-        linear: bool | None = None,
         wraps_grid: bool = False,
-    ) -> Self:
-        """Parse the arguments of a wrapper. Numbers and flags may be strings.
-
-        The default compressors depend on ``strategy``, which is None if unknown.
-        Values that were read from a wrapper's attributes are accepted too. With
-        ``wraps_grid``, the app's own loop receives each reply.
+    ) -> Settings:
+        """Return the settings for a wrapper's keywords, before a model is known.
 
         Raises
         ------
         SpecError, SettingError
             If a setting is invalid, or cannot work with the strategy.
         """
-        # The strategy decides what the defaults stand for.
-        text = uplink.auto_text if isinstance(uplink, Uplink) else uplink
-        auto_uplink = defaults.is_auto(text)
-        has_clipping_defaults = False
-        is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
-        if is_clipped and isinstance(uplink, str):
-            safe = resolve_auto(uplink, _CLIPPED_UPLINK)
-            has_clipping_defaults = safe is not None
-            uplink = safe or uplink
-        if is_clipped and isinstance(feedback, _Default) and uplink is not None:
-            feedback = "plain"  # a residual could exceed the clipping norm
-            has_clipping_defaults = True
-        if not isinstance(feedback, Feedback):
-            feedback = feedbacks.named(feedback)
-        if isinstance(weight_key, _Default):
-            weight_key = traits.weight_key(strategy)
-        preset = str(preset).strip().lower()
-        selected = _select_preset(who, preset, strategy, feedback)
-
-        # The strategy also decides whether the server needs each client's own update.
-        linear, mode = _select_aggregation(
-            None if wraps_grid else strategy, linear, parse_memory_mode(memory)
-        )
-        file = values.parse_path(checkpoint)
-        folder = values.parse_path(memory_dir)
-        if feedback.has_share or folder is not None:
-            folder = choose_state_folder(mode, folder, file)
-
-        max_norm = values.parse_optional(values.parse_float, who, "max_norm", max_norm)
-        NormLimit(max_norm)  # validates the range
-        uplink = _parse_uplink(uplink, selected, weight_key, exact, personal)
-        if isinstance(downlink, Scheduled):
-            downlink = str(downlink)
-        downlink_spec, variates_downlink = parse_downlink(downlink, uplink, selected)
-        settings = cls(
-            who=who,
-            uplink=uplink,
-            feedback=feedback,
-            downlink=downlink_spec,
-            auto_uplink=auto_uplink,
-            auto_downlink=defaults.is_auto(downlink),
-            has_default_downlink=variates_downlink is not None,
-            scale_key=scale_key,
-            linear=linear,
-            seed=values.parse_optional(values.parse_int, who, "seed", seed),
-            node_timeout=values.parse_float(who, "node_timeout", node_timeout, least=0),
-            checkpoint=file,
-            resume=values.parse_path(resume),
-            memory=mode,
-            memory_dir=folder,
-            evict_after=values.parse_optional(
-                values.parse_int, who, "evict_after", evict_after, least=1
-            ),
-            max_norm=max_norm,
-            moments=_parse_moments(who, moments, uplink),
-            registration=values.parse_bool(who, "registration", registration),
-            replays=_parse_replays(who, replays),
-            has_server_optimizer=traits.has_server_optimizer(strategy),
-            has_adaptive_optimizer=traits.has_adaptive_optimizer(strategy),
-            is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
-            has_clipping_defaults=has_clipping_defaults,
-            preset_name=preset,
-            is_clipped=is_clipped,
-            variates_downlink=variates_downlink,
-        )
+        keywords = overrides.active.adjust_arguments(keywords)
+        arguments = Arguments.parse(who, keywords, wraps_grid=wraps_grid)
+        settings = derive_settings(arguments, strategy)
         settings._check_strategy(strategy, wraps_grid=wraps_grid)
         return settings
 
@@ -258,7 +225,7 @@ class Settings:
     @property
     def has_default_node_timeout(self) -> bool:
         """Whether ``node_timeout`` has its default, so the user has set no limit."""
-        return self.node_timeout == DEFAULT_NODE_TIMEOUT
+        return isinstance(self.node_timeout, _DefaultNumber)
 
     @property
     def compressor_seed(self) -> int:
@@ -272,7 +239,7 @@ class Settings:
             return "uncompressed"
         if not uplink.is_default:
             return str(uplink.codec)
-        preset = self._describe_preset()
+        preset = self._describe_preset(uplink.preset_name)
         if defaults.is_auto(uplink.auto_text):
             return preset
         return f"{' '.join(uplink.auto_text.split())}, with {preset}"
@@ -281,24 +248,69 @@ class Settings:
         """Return the downlink for the log: a preset by its name."""
         if self.downlink is None:
             return "uncompressed"
-        return self._describe_preset() if self.auto_downlink else str(self.downlink)
+        if self.auto_downlink:
+            return self._describe_preset(self.preset_name)
+        return str(self.downlink)
 
-    def _describe_preset(self) -> str:
+    def _describe_preset(self, name: str) -> str:
         note = " for a server optimizer" if self.has_server_optimizer else ""
-        return f'preset "{self.preset_name}"{note}'
+        return f'preset "{name}"{note}'
 
     def with_uplink(self, **changes: Any) -> Self:
         """Return a copy in which some fields of the `Uplink` are replaced."""
         if self.uplink is None:
-            return replace(self)
+            return self
         return replace(self, uplink=replace(self.uplink, **changes))
 
 
+def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
+    """Derive what a run uses from its arguments and its strategy, if that is known."""
+    is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
+    safe_uplink = None
+    if is_clipped and isinstance(given.uplink, str):
+        safe_uplink = resolve_auto(given.uplink, _CLIPPED_UPLINK)
+    # A residual could exceed the clipping norm.
+    drops_residual = is_clipped and given.feedback is None and given.uplink is not None
+    feedback = given.feedback or feedbacks.named("plain" if drops_residual else "ef")
+
+    preset_name = given.preset or "default"
+    preset = _select_preset(preset_name, strategy, feedback)
+    uplink = _derive_uplink(safe_uplink or given.uplink, given, strategy, preset)
+    downlink, variates_downlink = parse_downlink(given.downlink, uplink, preset)
+
+    linear, memory = _select_aggregation(given, strategy)
+    folder = given.memory_dir
+    if feedback.has_share or folder is not None:
+        folder = choose_state_folder(memory, folder, given.checkpoint)
+    text = given.uplink.auto_text if isinstance(given.uplink, Uplink) else given.uplink
+    return Settings(
+        **{f.name: getattr(given, f.name) for f in fields(_UsedAsGiven)},
+        arguments=given,
+        uplink=uplink,
+        feedback=feedback,
+        downlink=downlink,
+        linear=linear,
+        memory=memory,
+        memory_dir=folder,
+        auto_uplink=defaults.is_auto(text),
+        auto_downlink=defaults.is_auto(given.downlink),
+        has_default_downlink=variates_downlink is not None,
+        has_server_optimizer=traits.has_server_optimizer(strategy),
+        has_adaptive_optimizer=traits.has_adaptive_optimizer(strategy),
+        is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
+        has_clipping_defaults=drops_residual or safe_uplink is not None,
+        preset_name=preset_name,
+        is_clipped=is_clipped,
+        variates_downlink=variates_downlink,
+    )
+
+
 def _select_aggregation(
-    strategy: Strategy | None, linear: bool | None, memory: MemoryMode
+    given: Arguments, strategy: Strategy | None
 ) -> tuple[bool, MemoryMode]:
     """Return the values of ``linear`` and ``memory`` for whoever gets the replies."""
-    if strategy is None:  # a loop of the app, which gets each reply
+    linear, memory = given.linear, given.memory
+    if strategy is None or given.wraps_grid:  # a loop of the app gets each reply
         return False, memory
     if traits.is_legacy(strategy):
         return False, "per-node"
@@ -309,40 +321,36 @@ def _select_aggregation(
     return linear, memory
 
 
-def _parse_uplink(
-    given: str | Compressor | Uplink | None,
+def _derive_uplink(
+    source: str | Compressor | Uplink | None,
+    given: Arguments,
+    strategy: Strategy | None,
     preset: Preset,
-    weight_key: str,
-    exact: ArraySelection,
-    personal: ArraySelection,
 ) -> Uplink | None:
-    """Parse the setting ``uplink``; return None if messages are to stay unchanged."""
-    if isinstance(given, Uplink):
-        return given
-    if given is None or values.is_none(given, empty=False):
+    """Apply the other arguments to a spec string, or to another wrapper's uplink."""
+    if source is None:
         return None
-    default = parse_auto(given, preset.uplink) if isinstance(given, str) else None
-    return Uplink(
-        default or parse_scheduled(given),
-        weight_key,
-        exact=_parse_patterns(exact),
-        personal=_parse_patterns(personal),
-        is_default=default is not None,
-        preset=preset,
-        auto_text=str(given),
+    if not isinstance(source, Uplink):
+        source = Uplink.parse(source, preset)
+    if given.preset is not None:
+        source = replace(source.with_preset(preset), preset_name=given.preset)
+    usual_key = source.weight_key if strategy is None else traits.weight_key(strategy)
+    return replace(
+        source,
+        weight_key=usual_key if given.weight_key is None else given.weight_key,
+        exact=_add_patterns(source.exact, given.exact),
+        personal=_add_patterns(source.personal, given.personal),
+        metrics_only=False,  # that depends on who reads this run's replies
     )
 
 
-def _select_preset(who: str, name: str, strategy: object, feedback: Feedback) -> Preset:
+def _add_patterns(own: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
+    return *own, *(pattern for pattern in added if pattern not in own)
+
+
+def _select_preset(name: str, strategy: object, feedback: Feedback) -> Preset:
     """Return a preset, with its spec strings for the strategy and error feedback."""
-    preset = defaults.PRESETS.get(name)
-    if preset is None:
-        names = " or ".join(f'preset="{known}"' for known in defaults.PRESETS)
-        msg = (
-            f"{who}: expected {names}, found {name!r}; pass spec strings as uplink= "
-            "and downlink="
-        )
-        raise SettingError(msg)
+    preset = defaults.PRESETS[name]
     if traits.has_server_optimizer(strategy):
         protections = preset.protections
         return preset.with_specs(
@@ -359,6 +367,19 @@ def _select_preset(who: str, name: str, strategy: object, feedback: Feedback) ->
     return preset
 
 
+def _parse_preset(who: str, given: object) -> str:
+    """Parse the setting ``preset``; return a key of `PRESETS`."""
+    name = str(given).strip().lower()
+    if name not in defaults.PRESETS:
+        names = " or ".join(f'preset="{known}"' for known in defaults.PRESETS)
+        msg = (
+            f"{who}: expected {names}, found {name!r}; pass spec strings as uplink= "
+            "and downlink="
+        )
+        raise SettingError(msg)
+    return name
+
+
 def _parse_replays(who: str, given: bool | str | None) -> bool | None:
     """Parse the setting ``replays``; return None for ``"auto"``."""
     if given is None or defaults.is_auto(given):
@@ -367,7 +388,7 @@ def _parse_replays(who: str, given: bool | str | None) -> bool | None:
 
 
 def _parse_moments(
-    who: str, given: bool | Moments | None, uplink: Uplink | None
+    who: str, given: bool | Moments | None, uplink: object
 ) -> Moments | None:
     """Parse the setting ``moments``: True selects `COMPACT`, and None disables it.
 

@@ -45,7 +45,7 @@ class LegacyStrategy(Strategy):
     inner: Any
     #: The arguments of `add_legacy_api` that have created the class.
     _origin: tuple[type, type]
-    _arguments: Mapping[str, Any]
+    _keywords: Mapping[str, Any]
     _run_settings: Settings
     _current_run: Run | None
     _is_running: bool
@@ -70,7 +70,8 @@ class LegacyStrategy(Strategy):
         transport = self._enter(manager)
         initial = self.inner.initialize_parameters(*args, **kwargs)
         if not is_first:
-            has_same_settings = transport.calls.run.settings is self._run_settings
+            used = transport.calls.run.settings.arguments
+            has_same_settings = used is self._run_settings.arguments
             if has_same_settings and copy_parameters(initial) == self._last_model:
                 transport.rounds_before = self._last_round
                 return initial
@@ -133,7 +134,7 @@ class LegacyStrategy(Strategy):
             _move_rejected_results(args, kwargs)
 
         results = argument(args, kwargs, 1, "results")
-        linear = self._arguments["linear"]
+        linear = self._run_settings.arguments.linear
         if linear is not False and calls.run.compresses:
             if linear:
                 check(args, kwargs)
@@ -183,7 +184,7 @@ class LegacyStrategy(Strategy):
             )
             run.state.advice.is_legacy = True
             run.log_summary_after(run)  # if the last round is not recognized
-            linear = self._arguments["linear"]
+            linear = self._run_settings.arguments.linear
             run.outbox.requests.is_averaged = (
                 is_flower_mean(self.inner) if linear is None else linear
             )
@@ -313,7 +314,7 @@ class LegacyStrategy(Strategy):
         is_own = is_own and name not in _SHARED_NAMES
         if is_own or not vars(self).get("_is_initialized"):
             object.__setattr__(self, name, value)
-        elif name in self._arguments and not hasattr(self.inner, name):
+        elif name in self._keywords and not hasattr(self.inner, name):
             self._set_setting(name, value)
         else:
             self._set_on_inner(name, value)

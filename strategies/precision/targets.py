@@ -15,7 +15,6 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
 
-from .auto_rules import parse_auto
 from .uplink import Uplink
 
 _parse_cached = lru_cache(maxsize=8)(parse_scheduled)
@@ -53,7 +52,7 @@ def choose_targets(
     preset, setting, reason = uplink.preset, uplink.codec, None
     if uplink.is_default and observed.has_variates:
         preset = preset.with_specs(*preset.protections.with_variates)
-        setting = parse_auto(uplink.auto_text, preset.uplink) or setting
+        setting = uplink.with_preset(preset).codec
         if setting != uplink.codec:
             reason = Reason.VARIATES
 

@@ -6,26 +6,24 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import Any, Self
 
 from flwr.app import ArrayRecord
 
-from fl_lowrank.compat.presets import find_preset
+from fl_lowrank.compat.presets import upgrade_uplink
 from fl_lowrank.compressors.combinators.then import walk_compressors
-from fl_lowrank.defaults import (
-    AUTO,
-    PRESETS,
-    Preset,
-)
+from fl_lowrank.defaults import AUTO, PRESETS, Preset
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import is_exact, split_lossy_and_exact
 from fl_lowrank.model.feedback_setup import configure_feedback
 from fl_lowrank.parsing.patterns import check_names
-from fl_lowrank.parsing.scheduled import Scheduled
+from fl_lowrank.parsing.scheduled import Scheduled, parse_scheduled
 from fl_lowrank.plan.facts import IMPLIED_PATTERNS, Patterns
-from fl_lowrank.types import Additive
+from fl_lowrank.types import Additive, Compressor
+
+from .auto_rules import parse_auto
 
 #: The compressor of lossless updates.
 LOSSLESS = "identity()"
@@ -54,22 +52,39 @@ class Uplink:
         What ``"auto"`` stands for with the run's strategy and error feedback.
     auto_text : str
         With ``is_default``, the setting before ``auto`` was resolved.
+    preset_name : str
+        The key of `PRESETS` from which ``preset`` was derived.
     """
 
     codec: Scheduled
-    weight_key: str
-    exact: tuple[str, ...]
+    weight_key: str = "num-examples"
+    exact: tuple[str, ...] = ()
     personal: tuple[str, ...] = ()
     metrics_only: bool = False
     names_statistics: bool = False
     is_default: bool = False
     preset: Preset = PRESETS["default"]
     auto_text: str = AUTO
+    preset_name: str = "default"
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        if "preset" not in state and state.get("is_default"):
-            state = state | {"preset": find_preset(str(state["codec"]))}
-        vars(self).update(state)
+        vars(self).update(upgrade_uplink(state))
+
+    @classmethod
+    def parse(cls, given: str | Compressor, preset: Preset) -> Self:
+        """Parse the setting ``uplink``, in which ``auto`` stands for a preset."""
+        default = parse_auto(given, preset.uplink) if isinstance(given, str) else None
+        return cls(
+            default or parse_scheduled(given),
+            is_default=default is not None,
+            preset=preset,
+            auto_text=str(given),
+        )
+
+    def with_preset(self, preset: Preset) -> Self:
+        """Return the uplink in which ``auto`` stands for another preset."""
+        codec = parse_auto(self.auto_text, preset.uplink) if self.is_default else None
+        return replace(self, codec=codec or self.codec, preset=preset)
 
     @property
     def codecs(self) -> tuple[ModelCodec, ...]:

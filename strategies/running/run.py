@@ -57,13 +57,17 @@ from ..nodes.waiting import unwrap_grid
 from ..precision.downlink_setting import check_codec
 from ..precision.uplink import LOSSLESS, Uplink
 from ..precision.widening import list_narrow_arrays
-from ..settings import DEFAULT_WEIGHT_KEY, Settings
+from ..settings import Settings
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 #: Stands in for ``uplink=None`` in the state. No request ever carries it.
-_NO_UPLINK = Uplink(parse_scheduled(LOSSLESS), DEFAULT_WEIGHT_KEY, exact=())
+_NO_UPLINK = Uplink(parse_scheduled(LOSSLESS))
 #: Too many to guess from a few samples, and few enough for a signed 64-bit integer.
 _SAMPLING_SEED_BITS = 63
+_PERSONAL_IS_OFF = (
+    "%s: personal= has no effect with uplink=None, so clients send these arrays to the "
+    'server. To keep them on the clients without compression, use uplink="identity()"'
+)
 
 
 def _synchronized(method: _Method) -> _Method:
@@ -145,6 +149,8 @@ class Run:
         self.state = RunState(settings, settings.uplink or _NO_UPLINK)
         self.state.in_flight.overlaps_evaluation = overlaps
         self.outbox = Outbox(self.state)
+        if settings.arguments.personal and not self.compresses:
+            self.state.advice.warn_once(_PERSONAL_IS_OFF)
         self._is_saved = settings.checkpoint is not None or settings.resume is not None
         self._inner_state = InnerState(strategy if self._is_saved else None)
         self.has_begun = False

@@ -28,7 +28,7 @@ def _format_parameter(parameter: inspect.Parameter) -> str:
     name = str(parameter.replace(annotation=parameter.empty, default=parameter.empty))
     if value is parameter.empty:
         return name
-    is_simple = value is None or type(value) in (bool, int, float, str, bytes)
+    is_simple = value is None or isinstance(value, int | float | str | bytes)
     return f"{name}={repr(value) if is_simple else '...'}"
 
 

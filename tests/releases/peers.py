@@ -93,6 +93,13 @@ class _Release(Peer, logging.Handler):
     def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
         return changing_client.answer(*arguments)
 
+    def pickle_strategy(self, inner: object, settings: Mapping[str, Any]) -> bytes:
+        """Pickle a wrapper whose uplink has been read from another one."""
+        from fl_lowrank.strategies import Compressed
+
+        uplink = Compressed(inner, preset="compact").uplink
+        return pickle.dumps(Compressed(inner, uplink, **settings))
+
     def set_variable(self, name: str, value: str) -> None:
         os.environ[name] = value
 
@@ -118,6 +125,9 @@ class OldPeer(Peer):
 
     def start_clients(self, api: str, folder: Path) -> None:
         self._pipe.call("start_clients", api, folder)
+
+    def pickle_strategy(self, inner: object, **settings: Any) -> bytes:
+        return self._pipe.call("pickle_strategy", inner, settings)
 
     def deliver(self, index: int, method: str, data: bytes) -> bytes:
         return self._pipe.call("deliver", index, method, data)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import pickle
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from tests.releases.app import (
@@ -22,6 +24,7 @@ from tests.releases.app import (
     train_uncompressed,
 )
 from tests.releases.peers import OldPeer, Outcome, Peer, start_release, train
+from tests.support import legacy_runs, small_runs
 
 pytestmark = pytest.mark.ci
 
@@ -223,3 +226,24 @@ def test_a_run_resumes_from_the_files_of_a_release(
         assert len(refusals) <= NUM_CLIENTS
         for record in refusals:
             caplog.records.remove(record)
+
+
+@pytest.mark.parametrize(
+    "old",
+    [*map(mark_case, ["fdc20b1", "4c0c2ec", "7caf1d5", "3f4beb4"])],
+    indirect=True,
+)
+def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
+    strategy = pickle.loads(old.pickle_strategy(FedAvg(), node_timeout=600))
+    assert strategy.auto_uplink
+    assert strategy.uplink.preset_name == "compact"
+    strategy.seed = 0
+    small_runs.train(strategy)
+    assert strategy.ledger.round(2)["num_replies"] == 4
+    assert strategy._current_run.outlasts_missing_nodes()
+
+    strategy = pickle.loads(old.pickle_strategy(legacy_runs.fedavg(), personal=-1))
+    final, _ = legacy_runs.train(strategy, legacy_runs.wrapped(), 2)
+    initial = legacy_runs.initial_model()
+    assert legacy_runs.distance(final[-1:], initial[-1:]) < 1e-6
+    assert legacy_runs.distance(final[:1], initial[:1]) > 0.1

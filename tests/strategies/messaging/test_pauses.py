@@ -115,6 +115,9 @@ def test_an_app_that_tolerates_no_error_ends_with_a_valid_model(
     assert is_orthogonal(result.arrays["q"].numpy())
 
 
+SHORT_DEFAULT = type(settings.DEFAULT_NODE_TIMEOUT)(1e-3)
+
+
 def disconnect(after_round, node_timeout, monkeypatch):
     """Return the warnings of a run whose nodes return after two of them."""
 
@@ -127,8 +130,8 @@ def disconnect(after_round, node_timeout, monkeypatch):
     def evaluate(round_, arrays):
         if round_ == after_round:
             grid.offline.update(grid.node_ids)
-            monkeypatch.setattr(settings, "DEFAULT_NODE_TIMEOUT", 1e-3)
-            run_state_of(strategy).settings.node_timeout = node_timeout
+            state = run_state_of(strategy)
+            vars(state.settings)["node_timeout"] = node_timeout
 
     grid = Returning(quadratic_app(), 2)
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
@@ -140,11 +143,13 @@ def disconnect(after_round, node_timeout, monkeypatch):
 
 
 def test_a_run_that_has_worked_waits_for_its_nodes(monkeypatch):
-    lines = disconnect(1, 1e-3, monkeypatch)
+    lines = disconnect(1, SHORT_DEFAULT, monkeypatch)
     assert "for enough nodes to connect, found 0" in lines[0]
 
 
-@pytest.mark.parametrize(("after_round", "node_timeout"), [(0, 1e-3), (1, 2e-3)])
+@pytest.mark.parametrize(
+    ("after_round", "node_timeout"), [(0, SHORT_DEFAULT), (1, 1e-3)]
+)
 def test_the_wait_ends_before_the_first_reply_or_with_a_chosen_timeout(
     after_round, node_timeout, monkeypatch
 ):

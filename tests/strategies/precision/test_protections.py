@@ -256,20 +256,10 @@ def test_an_uplink_that_release_0_12_has_pickled_finds_its_preset(make, preset):
     current = Compressed(make(), preset=preset).uplink
     old = pickle.loads(pickle.dumps(current))
     assert old.preset.protections == current.preset.protections
-    del vars(old)["preset"], vars(old)["auto_text"]
+    del vars(old)["preset"], vars(old)["auto_text"], vars(old)["preset_name"]
     old = pickle.loads(pickle.dumps(old))
     for round_ in 1, 15:
         found, expected = (
             choose_targets(x, Observations(), round_) for x in (old, current)
         )
         assert found == expected
-
-
-def test_a_strategy_that_release_0_12_has_pickled_starts():
-    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
-    for name in "auto_uplink", "preset_name", "is_clipped", "variates_downlink":
-        del vars(strategy._run_settings)[name]
-    strategy = pickle.loads(pickle.dumps(strategy))
-    assert strategy._run_settings.auto_uplink
-    train(strategy)
-    assert strategy.ledger.round(2)["num_replies"] == 4

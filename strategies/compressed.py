@@ -523,6 +523,7 @@ class Compressed(Strategy):
                 run.progress,
                 run.save_checkpoint,
                 overlaps=run.state.in_flight.can_overlap_evaluation,
+                ledger=run.state.ledger,
             )
         run.state.log_summary()
         return result

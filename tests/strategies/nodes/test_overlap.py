@@ -80,6 +80,16 @@ def test_pipelining_does_not_change_the_results(
     assert seen[0] == seen[1]
 
 
+def test_the_result_counts_the_bytes_of_overlapped_evaluations(
+    deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    strategy = Compressed(FedAvg(), seed=0)
+    result = train(strategy, grid=delay_replies(deployed(monkeypatch)), num_rounds=4)
+    for round_ in 1, 2, 3, 4:
+        row = strategy.ledger.round(round_)
+        assert {key: result.train_metrics_clientapp[round_][key] for key in row} == row
+
+
 def test_a_round_takes_one_round_trip(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
+from .downlink import upgrade_references
 from .plans import upgrade_downlink_state
 
 #: What a run did before its release wrote these keys.
 _RUN: dict[str, Any] = {
-    "nodes": "[]",
     "averages": False,  # running statistics passed through the server optimizer
     "clipping": (0.0, 0.0),
     "step": None,
@@ -56,8 +56,12 @@ def upgrade_checkpoint(state: dict[str, Any]) -> dict[str, Any]:
     if "book" not in state:  # decentralized training
         return state
     state = _RUN | state | {"book": _FEEDBACK_STATE | state["book"]}
-    if state["downlink"] is not None:
-        state["downlink"] = upgrade_downlink_state(state["downlink"])
+    if "owners" not in state:  # before release 0.11; nodes must register with a proof
+        state |= {"owners": "{}", "nodes": "[]"}
+    if (downlink := state["downlink"]) is not None:
+        if "references" in downlink and "max_connected" not in downlink:
+            downlink = upgrade_references(downlink)
+        state["downlink"] = upgrade_downlink_state(downlink)
     if state["recovery"] is not None:
         state["recovery"] = _RECOVERY | state["recovery"]
     if (moments := state["moments"]) is not None:

@@ -17,11 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from fl_lowrank.compat.downlink import (
-    restore_link,
-    restore_shared_reference,
-    upgrade_references,
-)
+from fl_lowrank.compat.downlink import restore_link, restore_shared_reference
 from fl_lowrank.downlink.client_record import (
     ClientRecord,
     StateBackoff,
@@ -165,10 +161,8 @@ class ReferenceFolder:
         downlink.planner = DownlinkPlanner.from_state_dict(plain)
         downlink.initial = _load_initial(*plain["initial"])
         downlink.slopes = plain["shares"]
-        if "max_connected" in plain:
+        if "references" in plain:
             self._load_references(downlink, plain)
-        elif "references" in plain:  # release 0.9
-            self._load_references(downlink, upgrade_references(plain))
         else:
             restore_shared_reference(downlink, plain)
         # Before release 0.10, every run could have replays.

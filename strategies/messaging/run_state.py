@@ -158,10 +158,9 @@ class RunState:
     def load_state_dict(self, stored: Mapping[str, Any]) -> None:
         """Restore all parts except the two that `begin` has been given."""
         self.ledger = Ledger.resumed(stored["ledger"])
-        if "owners" in stored:  # before release 0.11, nodes must register with a proof
-            for client, node in json.loads(stored["owners"]).items():
-                self.clients.add_entry(client).owner = node
-            self.registry.load_state_json(stored["nodes"])
+        for client, node in json.loads(stored["owners"]).items():
+            self.clients.add_entry(client).owner = node
+        self.registry.load_state_json(stored["nodes"])
         self.averages_statistics = stored["averages"]
         self.clipping.load_bounds(stored["clipping"])
         self.precision.load_state_dict(stored)

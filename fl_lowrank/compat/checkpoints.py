@@ -20,6 +20,7 @@ _RUN: dict[str, Any] = {
     "step_numel": 0,
     "recovery": None,
     "masks": {},
+    "secure": {"rounding": None, "integers": (), "untracked": ()},
     "narrow": (),
     "variates": False,
     "absences": (),

@@ -139,5 +139,7 @@ def _list_costs(
             cost = cost._replace(mode=Mode.EXACT).with_reason(why)
         elif plan.is_lossy and (route.start == ZEROS or name in route.encoding.new):
             cost = cost._replace(reason=route.reason)
+        elif plan.reason is Reason.SECURE:
+            cost = cost._replace(cause=sender.planner.get_exact_cause(name))
         costs.append(cost)
     return explain_precision(costs, tightened)

@@ -36,6 +36,7 @@ from .client_table import ClientEntry, ClientTable
 from .in_flight import InFlight, SentMessage
 from .plain_downlink import PlainDownlink
 from .recovery import Recovery
+from .secure_findings import SecureFindings
 
 if TYPE_CHECKING:
     from ..moments import MomentAverage
@@ -87,9 +88,12 @@ class RunState:
     averages_statistics : bool
         Whether running statistics are averaged directly, bypassing the server
         optimizer. False for runs that an older release started.
+    secure : SecureFindings
+        What secure aggregation must know about the model's arrays.
     """
 
     feedback_state: ServerFeedbackState
+    secure = SecureFindings()
 
     def __init__(self, settings: Settings, uplink: Uplink) -> None:
         self.settings = settings
@@ -148,6 +152,7 @@ class RunState:
             "averages": self.averages_statistics,
             "recovery": self.recovery.state_dict(list(self.uplink.exact)),
             "masks": masks,
+            "secure": self.secure.state_dict(),
             "moments": None if moments is None else moments.state_dict(),
             "nodes": self.registry.state_json(),
             "owners": json.dumps(owners),
@@ -164,6 +169,7 @@ class RunState:
         self.averages_statistics = stored["averages"]
         self.clipping.load_bounds(stored["clipping"])
         self.precision.load_state_dict(stored)
+        self.secure = SecureFindings.from_state_dict(stored["secure"])
         for client, masks in stored["masks"].items():
             self.clients.add_entry(client)
             self.clients.record_masks(client, map(bytes, masks))

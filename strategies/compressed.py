@@ -59,7 +59,8 @@ if TYPE_CHECKING:
 _Start = TypeVar("_Start", bound=Callable[..., Result])
 
 #: Names that return a setting, even if the inner strategy has such an attribute.
-_SETTINGS = {field.name for field in fields(Settings)} - {"who", "resume", "arguments"}
+_SETTINGS = {field.name for field in fields(Settings)}
+_SETTINGS -= {"who", "resume", "arguments", "secure_downlink", "is_small_float64"}
 _CLASH = (
     "Compressed: %(name)s is an attribute of both Compressed and %(inner)s. "
     "strategy.%(name)s refers to that of %(owner)s; use strategy.inner.%(name)s for "
@@ -157,7 +158,8 @@ class Compressed(Strategy):
         What ``"auto"`` selects in both directions. ``"default"`` puts accuracy first.
         ``"compact"`` sends fewer bytes, most of all in fine-tuning, and can cost
         several points of accuracy. ``"precise"`` sends more bytes, for apps that lose
-        accuracy with the default.
+        accuracy with the default. With ``"default"`` and ``"precise"``, a model of at
+        most 32,768 entries, mostly in float64, is sent in 16 bits.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that

@@ -150,6 +150,10 @@ class Settings(_UsedAsGiven):
         The compressor of the global model. None sends the model uncompressed.
     variates_downlink : Scheduled, optional
         What replaces a default downlink once the messages show control variates.
+    secure_downlink : Scheduled, optional
+        What replaces the downlink of ``preset="compact"`` under secure aggregation.
+    is_small_float64 : bool
+        Whether ``auto`` means 16 bits, because the model is small and in float64.
     auto_uplink, auto_downlink : bool
         Whether the argument is a bare ``"auto"``.
     has_default_downlink : bool
@@ -180,6 +184,8 @@ class Settings(_UsedAsGiven):
     preset_name: str = "default"
     is_clipped: bool = False
     variates_downlink: Scheduled | None = None
+    secure_downlink: Scheduled | None = None
+    is_small_float64: bool = False
 
     @staticmethod
     def parse(
@@ -263,8 +269,13 @@ class Settings(_UsedAsGiven):
         return replace(self, uplink=replace(self.uplink, **changes))
 
 
-def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
-    """Derive what a run uses from its arguments and its strategy, if that is known."""
+def derive_settings(
+    given: Arguments, strategy: Strategy | None, *, is_small_float64: bool = False
+) -> Settings:
+    """Derive what a run uses from its arguments, its strategy and its first model.
+
+    ``strategy`` is None if unknown. Of the model, only `classify_model` matters.
+    """
     is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
     safe_uplink = None
     if is_clipped and isinstance(given.uplink, str):
@@ -276,7 +287,16 @@ def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
     preset_name = given.preset or "default"
     preset = _select_preset(preset_name, strategy, feedback)
     uplink = _derive_uplink(safe_uplink or given.uplink, given, strategy, preset)
+    is_small_float64 = is_small_float64 and preset_name != "compact"
+    if is_small_float64:
+        preset = preset.with_sixteen_bits()
+        if uplink is not None and uplink.preset_name != "compact":
+            uplink = uplink.with_preset(uplink.preset.with_sixteen_bits())
     downlink, variates_downlink = parse_downlink(given.downlink, uplink, preset)
+    secure_downlink = None
+    if preset.downlink == defaults.PRESETS["compact"].downlink:
+        finer = preset.with_specs(preset.uplink, defaults.DEFAULT_DOWNLINK)
+        secure_downlink, _ = parse_downlink(given.downlink, uplink, finer)
 
     linear, memory = _select_aggregation(given, strategy)
     folder = given.memory_dir
@@ -302,6 +322,8 @@ def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
         preset_name=preset_name,
         is_clipped=is_clipped,
         variates_downlink=variates_downlink,
+        secure_downlink=secure_downlink,
+        is_small_float64=is_small_float64,
     )
 
 

@@ -27,7 +27,7 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.shards import shard_bytes
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.precision.targets import choose_targets
-from fl_lowrank.strategies.settings import Settings
+from fl_lowrank.strategies.settings import Settings, derive_settings
 
 from .. import federation
 
@@ -70,6 +70,7 @@ _MODULES = {
 #: Single constants that belong to another mechanism than the rest of their module.
 _CONSTANTS = {
     "waterfill": [("fl_lowrank.plan.values", "MAX_MODEL_NMSE")],
+    "small model": [("fl_lowrank.defaults", "MAX_SMALL_ENTRIES")],
     "absence": [("fl_lowrank.defaults", "MAX_ABSENCE")],
     "downlink step": [
         (_DOWNLINK, name)
@@ -96,6 +97,8 @@ class Setup:
         What the run's messages show about the app.
     is_secure : bool
         Whether the run uses Flower's secure aggregation.
+    is_small_float64 : bool
+        Whether the model is small and in float64.
     """
 
     arguments: Mapping[str, Any] = field(default_factory=dict)
@@ -103,6 +106,7 @@ class Setup:
     has_absences: bool = False
     observed: Observations = field(default_factory=Observations)
     is_secure: bool = False
+    is_small_float64: bool = False
 
 
 def describe_task(task: federation.Task, settings: federation.Settings) -> Setup | None:
@@ -122,7 +126,9 @@ def resolve_policy(setup: Setup | None) -> Policy:
     """Return the policy of a run, as JSON stores it. Plain Flower has an empty one."""
     if setup is None:
         return {}
-    settings = Compressed(setup.strategy(), **setup.arguments)._run_settings
+    strategy = setup.strategy()
+    given = Compressed(strategy, **setup.arguments)._run_settings.arguments
+    settings = derive_settings(given, strategy, is_small_float64=setup.is_small_float64)
     parameters = inspect.signature(Compressed.__init__).parameters.values()
     policy = {
         "Compressed": {
@@ -166,7 +172,8 @@ def _name_call(setup: Setup) -> str:
     words += (f"{name}={value!r}" for name, value in sorted(setup.arguments.items()))
     usual = vars(Observations())
     traits = (f", {x}" for x in usual if getattr(setup.observed, x) != usual[x])
-    return f"Compressed({', '.join(words)}){''.join(traits)}"
+    model = ", is_small_float64" if setup.is_small_float64 else ""
+    return f"Compressed({', '.join(words)}){''.join(traits)}{model}"
 
 
 def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
@@ -206,6 +213,7 @@ def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
         "lossy": any(not codec.is_lossless for codec in codecs),
         "waterfill": any(codec.shared_compressor is not None for codec in codecs),
         "shared step": uplink.has_shared_step and not settings.is_private,
+        "small model": setup.is_small_float64,
         "secure sum": setup.is_secure,
         "bit limit": any(x.max_bits for x in targets),
         "absence": setup.has_absences and any(x.absence_nmse for x in targets),

@@ -21,6 +21,7 @@ _RUN: dict[str, Any] = {
     "recovery": None,
     "masks": {},
     "secure": {"rounding": None, "integers": (), "untracked": ()},
+    "small_float64": False,
     "narrow": (),
     "variates": False,
     "absences": (),

@@ -14,6 +14,7 @@ from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import Patterns
@@ -65,6 +66,14 @@ class CompressedDownlink(PlainDownlink):
         """See `PlainDownlink`."""
         self.server.exact = exact
         self.server.requirements = replace(self.server.requirements, observed=observed)
+
+    def replace_setting(
+        self, setting: Scheduled, for_variates: Scheduled | None
+    ) -> None:
+        """See `PlainDownlink`."""
+        self.server.requirements = replace(
+            self.server.requirements, setting=setting, for_variates=for_variates
+        )
 
     def send(self, batch: Batch, completed_rounds: int) -> Costs:
         """See `PlainDownlink`."""

@@ -114,6 +114,8 @@ class Outbox:
         state.overtake_requests(state.in_flight.list_set_aside(batch.messages))
 
         # Adapt both directions to what the app has shown so far.
+        for model in dict.fromkeys(pending.sent for pending in awaited):
+            state.follow_model(model)
         observed = state.precision.observe_model(awaited[0].sent, state.ledger)
         targets = state.precision.plan_round(state.uplink, observed, round_)
         state.downlink.configure(state.uplink.exact, observed)
@@ -134,7 +136,12 @@ class Outbox:
     def _warn_of_written_specs(self, model: Layout, round_: int) -> None:
         """Warn if the app needs a protection that the user's spec strings lack."""
         state = self.state
-        arguments = state.advice, state.settings, state.uplink, model, round_
+        settings, uplink = state.settings, state.uplink
+        if settings.is_small_float64:  # these protections need fewer than 16 bits
+            settings = state.usual_settings
+            assert settings.uplink is not None
+            uplink = uplink.with_preset(settings.uplink.preset)
+        arguments = state.advice, settings, uplink, model, round_
         if state.precision.has_variates:
             written_specs.warn_of_variates(*arguments)
         if state.precision.absences.are_common(round_):

@@ -11,6 +11,7 @@ from fl_lowrank.downlink.client_record import ClientRecord
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.rules import Reason
@@ -67,6 +68,11 @@ class PlainDownlink:
 
     def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
         """Take the lossless arrays and the observations, which change during a run."""
+
+    def replace_setting(
+        self, setting: Scheduled, for_variates: Scheduled | None
+    ) -> None:
+        """Take other compressors for the next deltas; see `Requirements`."""
 
     def send(self, batch: Batch, completed_rounds: int) -> Costs:
         """Replace the model in each message by what its client needs of it."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from flwr.app import ArrayRecord, Message
 
+from fl_lowrank.defaults import SIXTEEN_BITS
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
@@ -28,6 +29,7 @@ from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 from ..precision.policy import PrecisionPolicy
+from ..precision.small_models import classify_model
 from ..precision.uplink import Uplink
 from ..reporting.advice import Advice
 from ..reporting.value_sizes import measure_content
@@ -43,6 +45,13 @@ if TYPE_CHECKING:
 
 _REMOVED = "%s: removed %s from the feedback state"
 _NEW_OWNER = "%s: client keys have passed to new nodes: %s"
+_SMALL_MODEL = (
+    '%s: the model is small and in float64, as models on tables are, so "auto" sends '
+    "at least 16 bits per entry. Fewer bits can cost much accuracy if features are "
+    "unscaled or correlated. If yours are standardized, float32 or "
+    'preset="compact" saves more'
+)
+_LARGER_MODEL = '%s: the model is no longer small, so "auto" returns to the preset'
 _NO_PROOF = (
     "%s: the client key %s has passed to a node that could not prove that it holds the "
     "client's last model, so the node is sent the whole model. After a restart, this "
@@ -58,7 +67,10 @@ class RunState:
     Attributes
     ----------
     settings : Settings
-        The validated settings.
+        The settings in use. Their compressors are those of ``small_settings`` for a
+        small model in float64, and else those of ``usual_settings``.
+    is_small_float64 : bool, optional
+        The last answer of `classify_model`.
     uplink : Uplink
         The uplink's settings, as fitted to the model and the app.
     downlink : PlainDownlink
@@ -94,9 +106,12 @@ class RunState:
 
     feedback_state: ServerFeedbackState
     secure = SecureFindings()
+    is_small_float64: bool | None = False  # in the pickles of earlier releases
 
-    def __init__(self, settings: Settings, uplink: Uplink) -> None:
-        self.settings = settings
+    def __init__(self, settings: Settings, uplink: Uplink, small: Settings) -> None:
+        self.settings = self.usual_settings = settings
+        self.small_settings = small
+        self.is_small_float64 = None
         self.advice = Advice(settings.who, suggests_replays=settings.replays is None)
         self.uplink = uplink
         self.downlink = PlainDownlink()
@@ -134,6 +149,43 @@ class RunState:
             # One run ID for both, because clients store their state by run.
             self.moment_average.feedback_state.run_id = feedback_state.run_id
 
+    def follow_model(self, model: Model) -> None:
+        """Let ``auto`` mean 16 bits or the preset, as the models so far require."""
+        self.is_small_float64 = classify_model(model.layout, self.is_small_float64)
+        if self.is_small_float64 and self.small_settings.is_small_float64:
+            if not self.settings.is_small_float64:
+                self._use_compressors(self.small_settings)
+            self._explain_sixteen_bits(model)
+        elif self.settings.is_small_float64:
+            self._use_compressors(self.usual_settings)
+            if self.advice.expected_low_ratios:
+                self.advice.expected_low_ratios = ()
+                log(INFO, _LARGER_MODEL, self.advice.who)
+
+    def _use_compressors(self, chosen: Settings) -> None:
+        assert chosen.uplink is not None
+        self.settings = replace(
+            self.settings,
+            uplink=chosen.uplink,
+            downlink=chosen.downlink,
+            variates_downlink=chosen.variates_downlink,
+            is_small_float64=chosen.is_small_float64,
+        )
+        self.uplink = self.uplink.with_preset(chosen.uplink.preset)
+        if chosen.downlink is not None:
+            self.downlink.replace_setting(chosen.downlink, chosen.variates_downlink)
+
+    def _explain_sixteen_bits(self, model: Model) -> None:
+        """Give the reason once, in place of a table, if ``auto`` has any effect."""
+        has_auto_downlink = self.settings.has_default_downlink
+        if self.uplink.is_default and self.uplink.preset.uplink == SIXTEEN_BITS:
+            self.advice.expected_low_ratios = "up", "down"
+        elif has_auto_downlink and self.downlink.compresses_model(model):
+            self.advice.expected_low_ratios = ("down",)
+        else:
+            return
+        self.advice.warn_once(_SMALL_MODEL, level=INFO)
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, except that of the downlink."""
         self._average_moments()
@@ -152,6 +204,7 @@ class RunState:
             "averages": self.averages_statistics,
             "recovery": self.recovery.state_dict(list(self.uplink.exact)),
             "masks": masks,
+            "small_float64": self.is_small_float64,
             "secure": self.secure.state_dict(),
             "moments": None if moments is None else moments.state_dict(),
             "nodes": self.registry.state_json(),
@@ -167,6 +220,7 @@ class RunState:
             self.clients.add_entry(client).owner = node
         self.registry.load_state_json(stored["nodes"])
         self.averages_statistics = stored["averages"]
+        self.is_small_float64 = stored["small_float64"]
         self.clipping.load_bounds(stored["clipping"])
         self.precision.load_state_dict(stored)
         self.secure = SecureFindings.from_state_dict(stored["secure"])

@@ -20,10 +20,10 @@ from fl_lowrank.defaults import DEFAULT_TIMEOUT
 from fl_lowrank.downlink.precision import MIN_MODEL_BYTES, Requirements
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.errors import SettingError
-from fl_lowrank.feedback import Feedback
+from fl_lowrank.feedback import Feedback, named
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
-from fl_lowrank.flower.arrays import layout_of_views, views_of
+from fl_lowrank.flower.arrays import Model, layout_of_views, views_of
 from fl_lowrank.flower.internals import log
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
@@ -57,7 +57,7 @@ from ..nodes.waiting import unwrap_grid
 from ..precision.downlink_setting import check_codec
 from ..precision.uplink import LOSSLESS, Uplink
 from ..precision.widening import list_narrow_arrays
-from ..settings import Settings
+from ..settings import Settings, derive_settings
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 #: Stands in for ``uplink=None`` in the state. No request ever carries it.
@@ -141,12 +141,12 @@ class Run:
         is_single_round: bool = False,
         samples_freely: bool = False,
     ) -> None:
-        self.settings = settings
         self.lock = RLock()
         self.registration_lock = Lock()
         self.replays = samples_freely if settings.replays is None else settings.replays
         self.compresses = settings.uplink is not None
-        self.state = RunState(settings, settings.uplink or _NO_UPLINK)
+        small = derive_settings(settings.arguments, strategy, is_small_float64=True)
+        self.state = RunState(settings, settings.uplink or _NO_UPLINK, small)
         self.state.in_flight.overlaps_evaluation = overlaps
         self.outbox = Outbox(self.state)
         if settings.arguments.personal and not self.compresses:
@@ -173,12 +173,18 @@ class Run:
         self._references = None if path is None else ReferenceFolder(path, settings.who)
         overrides.active.on_run(settings.who, self.state.ledger)
 
+    @property
+    def settings(self) -> Settings:
+        """The settings, whose compressors may depend on the model."""
+        return self.state.settings
+
     def __getstate__(self) -> dict[str, Any]:
         """Omit the locks, so that an app can copy or pickle its strategy."""
         return vars(self) | {"lock": None, "registration_lock": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self._sampling_seed = state["settings"].seed  # before release 0.13
+        if "_sampling_seed" not in state:  # before release 0.13
+            self._sampling_seed = state["settings"].seed
         vars(self).update(state, lock=RLock(), registration_lock=Lock())
 
     @_synchronized
@@ -241,6 +247,8 @@ class Run:
         self._protect_client_vectors()
         if stored:
             state.load_state_dict(stored)
+        if self.compresses and not has_own_loop:  # a loop may send several records
+            state.follow_model(Model({"": initial}))
 
         self.has_begun = True
         self._checkpoint = {}
@@ -256,6 +264,10 @@ class Run:
             return settings.feedback
         if stored == str(fitted):
             return fitted
+        is_replaced = settings.is_clipped and settings.arguments.feedback is None
+        if is_replaced and self.state.advice.is_legacy and stored.startswith("ef("):
+            # Before release 0.14, DPFedAvgFixed kept the usual default. The log warns.
+            return named(stored)
         msg = (
             f'{settings.who}: {settings.resume} was written with feedback="{stored}", '
             f'found "{fitted}"; resume with the same error-feedback method'

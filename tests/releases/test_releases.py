@@ -242,7 +242,8 @@ def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
     assert strategy.ledger.round(2)["num_replies"] == 4
     assert strategy._current_run.outlasts_missing_nodes()
 
-    strategy = pickle.loads(old.pickle_strategy(legacy_runs.fedavg(), personal=-1))
+    inner = legacy_runs.fedavg(fit_metrics_aggregation_fn=dict, fraction_evaluate=0.0)
+    strategy = pickle.loads(old.pickle_strategy(inner, personal=-1))
     final, _ = legacy_runs.train(strategy, legacy_runs.wrapped(), 2)
     initial = legacy_runs.initial_model()
     assert legacy_runs.distance(final[-1:], initial[-1:]) < 1e-6

@@ -1,0 +1,150 @@
+"""For a small model in float64, ``auto`` means 16 bits."""
+
+from __future__ import annotations
+
+import logging
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord
+from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg
+
+from fl_lowrank.flower.arrays import Model
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.messaging.run_state import RunState
+from fl_lowrank.strategies.precision.small_models import classify_model
+from fl_lowrank.strategies.running.run import Run
+from tests.support.front_ends import FRONT_ENDS, draw_model, run_front_end, take_step
+
+SMALL = draw_model((10, 600), (10,), dtype="float64")
+TINY = draw_model((9, 124), (9,), dtype="float64")
+LARGE = draw_model((200, 200), dtype="float64")
+SINGLE = draw_model((10, 600), (10,))
+F16, TOPK = "f16()", "topk(fraction=0.3)"
+REASON = "small and in float64"
+
+
+def has_preset(outcome):
+    return all(x.startswith("waterfill") for x in (*outcome.uplinks, outcome.downlink))
+
+
+@pytest.mark.parametrize(
+    ("models", "expected"),
+    [
+        ([{"f8": 32_768, "i8": 99_999}], True),
+        ([{"f8": 32_768, "f4": 1}], False),
+        ([{"f8": 11, "f4": 10}], True),
+        ([{"f8": 10, "f4": 10}], False),
+        ([{"f4": 10}, {"f8": 10}], False),
+        ([{"i8": 10}, {"f8": 10}], False),
+        ([{"f8": 10}, {"f4": 10}], True),
+        ([{"f8": 1}, {"f8": 32_769}, {"f8": 1}], False),
+        ([{}, {"f4": 0}, {"f8": 10}], True),
+    ],
+)
+def test_the_first_types_and_the_largest_size_decide(models, expected):
+    found = None
+    for sizes in models:
+        record = ArrayRecord([np.zeros(size, dtype) for dtype, size in sizes.items()])
+        found = classify_model(Model({"": record}).layout, found)
+    assert found is expected
+
+
+@pytest.mark.parametrize("model", [SMALL, TINY], ids=["small", "tiny"])
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+def test_every_front_end_sends_16_bits_and_says_so_once(front_end, model, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    outcome = run_front_end(front_end, model, num_rounds=3)
+    outcome.run.state.log_summary()
+    assert (outcome.uplinks, outcome.downlink) == ([F16], F16)
+    assert np.array_equal(outcome.received[0][0], model[0]) == (model is TINY)
+    np.testing.assert_allclose(outcome.received[0][0], model[0], rtol=2**-10)
+    assert 3.0 < outcome.run.state.ledger.compute_ratio("up") < 4.5
+    assert caplog.text.count(REASON) == 1
+    assert "ratio is only" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("settings", "uplink", "downlink"),
+    [
+        ({"preset": "precise"}, F16, F16),
+        ({"downlink": True}, F16, F16),
+        ({"downlink": True, "strategy": "FedAdam"}, F16, F16),
+        ({"feedback": "plain"}, F16, F16),
+        ({"feedback": "ef21"}, F16, F16),
+        ({"uplink": Compressed(FedAvg(), preset="precise").uplink}, F16, F16),
+        ({"uplink": f"1: {TOPK}; *: auto"}, f"1: {TOPK}; *: {F16}", F16),
+        ({"downlink": f"1: {TOPK}; *: auto"}, F16, f"1: {TOPK}; *: {F16}"),
+        ({"uplink": TOPK}, TOPK, F16),
+        ({"downlink": TOPK}, F16, TOPK),
+        ({"num_rounds": 1}, "identity()", F16),
+    ],
+)
+def test_only_auto_changes(settings, uplink, downlink):
+    outcome = run_front_end("Compressed", SMALL, **settings)
+    assert (outcome.uplinks, outcome.downlink) == ([uplink], downlink)
+
+
+def test_control_variates_do_not_loosen_the_choice():
+    outcome = run_front_end("Compressed", SMALL + [np.zeros_like(x) for x in SMALL])
+    assert outcome.run.state.precision.has_variates
+    assert (outcome.uplinks, outcome.downlink) == ([F16], F16)
+
+
+def test_client_side_clipping_keeps_its_safe_uplink():
+    inner = DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, 2)
+    run = Run(Compressed(inner)._run_settings, inner)
+    run.begin(ArrayRecord(SMALL))
+    assert str(run.state.uplink.codec) == f"*: {TOPK}"
+    assert str(run.settings.downlink) == F16
+
+
+@pytest.mark.parametrize(
+    ("model", "settings"),
+    [(SMALL, {"preset": "compact"}), (LARGE, {}), (SINGLE, {"strategy": "FedAdam"})],
+)
+def test_other_runs_keep_their_preset(model, settings, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    assert has_preset(run_front_end("CompressedGrid", model, **settings))
+    assert REASON not in caplog.text
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
+def test_the_preset_returns_for_good_after_a_placeholder(front_end, tmp_path):
+    def step(arrays):
+        return take_step(LARGE if arrays[0].size == 1 else arrays)
+
+    path, placeholder = tmp_path / "run.ckpt", [np.zeros(1)]
+    outcome = run_front_end(front_end, placeholder, step=step, checkpoint=path)
+    assert outcome.uplinks[0] == F16
+    del outcome.requests[:2]
+    assert has_preset(outcome)
+    resumed = run_front_end(
+        front_end, placeholder, step=step, num_rounds=3, resume=path
+    )
+    assert resumed.uplinks
+    assert has_preset(resumed)
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_resumed_run_keeps_its_choice(front_end, is_old, tmp_path, monkeypatch):
+    def omit_choice(state, save=RunState.state_dict):
+        return {key: x for key, x in save(state).items() if key != "small_float64"}
+
+    if is_old:
+        monkeypatch.setattr(RunState, "state_dict", omit_choice)
+    path = tmp_path / "run.ckpt"
+    run_front_end(front_end, SMALL, checkpoint=path)
+    resumed = run_front_end(front_end, SMALL, num_rounds=3, resume=path)
+    assert has_preset(resumed) == is_old
+    assert ((resumed.uplinks, resumed.downlink) == ([F16], F16)) != is_old
+
+
+def test_a_loop_that_resumes_with_a_widened_model_keeps_its_preset(tmp_path):
+    path = tmp_path / "run.ckpt"
+    first = run_front_end("CompressedGrid", SINGLE, strategy="FedAdam", checkpoint=path)
+    wide = [x.astype("float64") for x in first.final]
+    assert has_preset(
+        run_front_end("CompressedGrid", wide, strategy="FedAdam", resume=path)
+    )

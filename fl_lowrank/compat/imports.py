@@ -36,6 +36,8 @@ _RENAMED = {
 }
 #: Inner packages and modules that have moved. Pickled strategies contain the old names.
 _MOVED_INSIDE = {
+    "strategies.legacy.secure_sum": "strategies.legacy.secure.sums",
+    "strategies.legacy.secure_ways": "strategies.legacy.secure.ways",
     "strategies.links": "strategies.messaging",
     "strategies.messaging.precision_policy": "strategies.precision.policy",
 } | {

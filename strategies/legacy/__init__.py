@@ -14,9 +14,7 @@ module          purpose
 `register`      asks clients, through ``get_properties``, whether they are wrapped
 `calls`         compresses an instruction, and decompresses its result
 `inbox`         rejects results that would end or spoil the run
-`secure`        follows the stages of Flower's secure aggregation
-`secure_ways`   decides how each masked array is sent
-`secure_sum`    verifies and unwraps a round's secure sum
+`secure`        compresses under Flower's secure aggregation
 ==============  ===============================================================
 
 Only ``Compressed`` imports this package, when it meets a legacy strategy.

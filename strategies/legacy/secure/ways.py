@@ -26,8 +26,8 @@ from fl_lowrank.plan.rules import ArrayPlan, Reason
 from fl_lowrank.plan.small_arrays import is_small
 from fl_lowrank.sampling import Arrays
 
-from ..messaging.run_state import RunState
-from ..settings import Settings
+from ...messaging.run_state import RunState
+from ...settings import Settings
 
 #: The last sum of a smaller array says too little about the next one.
 _MIN_WINDOWED_SIZE = 1024

@@ -33,12 +33,12 @@ from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY
 
-from ..ledger import Entry
-from ..reporting.envelopes import REGISTRATION
-from .calls import Calls, copy_parameters
-from .inbox import read_valid_arrays
-from .register import ask_for_properties
-from .secure_ways import LastSum, is_too_coarse
+from ...ledger import Entry
+from ...reporting.envelopes import REGISTRATION
+from ..calls import Calls, copy_parameters
+from ..inbox import read_valid_arrays
+from ..register import ask_for_properties
+from .ways import LastSum, is_too_coarse
 
 _FETCHING = (
     "Compressed: the secure sum has outgrown or fallen below the windows of %s arrays; "

@@ -30,13 +30,13 @@ from fl_lowrank.plan.findings import identify_arrays
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.protocol_versions import WINDOWS
 
-from ..ledger import Direction, Purpose
-from ..messaging.compressed_downlink import CompressedDownlink
-from ..reporting.envelopes import estimate_envelopes
-from ..reporting.value_sizes import measure_content
-from . import secure_ways as ways
-from .calls import Call, Calls, MaskedReply, copy_parameters
-from .secure_sum import Contribution, MissingBits, SecureRound, UnverifiedSum
+from ...ledger import Direction, Purpose
+from ...messaging.compressed_downlink import CompressedDownlink
+from ...reporting.envelopes import estimate_envelopes
+from ...reporting.value_sizes import measure_content
+from ..calls import Call, Calls, MaskedReply, copy_parameters
+from . import ways
+from .sums import Contribution, MissingBits, SecureRound, UnverifiedSum
 
 _SETUP, _COLLECT, _UNMASK = "setup", "collect_masked_vectors", "unmask"
 #: The size of a masked integer in Flower's own replies.

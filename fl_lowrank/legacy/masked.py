@@ -151,14 +151,14 @@ class ExpandedArray(NamedTuple):
     ----------
     tensor : bytes
         The integers, with zeros in the place of the omitted bits.
-    size, num_bytes : int
-        The number of entries, and the bytes that the array has taken in the frame.
+    shape, num_bytes
+        The array's shape, and the bytes that it has taken in the frame.
     window, checksums
         None for a packed array.
     """
 
     tensor: bytes
-    size: int
+    shape: tuple[int, ...]
     num_bytes: int
     window: Window | None
     checksums: bytes | None
@@ -189,7 +189,7 @@ def expand_reply(
         data = reader.take(count_packed_bytes(size, used.bits))
         tensor = _expand_array(data, shape, used, plan.ranges)
         num_bytes = before - reader.left
-        arrays.append(ExpandedArray(tensor, size, num_bytes, window, checksums))
+        arrays.append(ExpandedArray(tensor, shape, num_bytes, window, checksums))
     return arrays
 
 

@@ -72,6 +72,81 @@ class Cause(Enum):
         "would keep the downlink's error",
         "return the shapes that were received, in their order",
     )
+    SECURE_FIRST_SUM = (
+        Reason.SECURE,
+        "keeps all its masked bits, since no earlier sum shows the size of its updates",
+    )
+    SECURE_NO_DIFFERENCES = (
+        Reason.SECURE,
+        'keeps all its bits, because of uplink="identity()" with downlink=None, or '
+        "because the workflow's modulus_range or quantization_range is too large",
+    )
+    SECURE_INTEGER = (
+        Reason.SECURE,
+        "was no floating-point array at first, and so is exact, although secure "
+        "aggregation returns it as float64",
+        Reason.INTEGER.rule.setting,
+    )
+    SECURE_LISTED = (
+        Reason.SECURE,
+        "keeps all its masked bits, since it is listed in exact=, or follows the "
+        "model's arrays",
+    )
+    SECURE_OTHER_SHAPE = (
+        Reason.SECURE,
+        "keeps all its masked bits, since it is a scalar, or did not have the sent "
+        "shape in this sum or the last one",
+    )
+    SECURE_NOT_CLOSE = (
+        Reason.SECURE,
+        "keeps all its masked bits, since its last mean was not close to the model, "
+        "as with gradients or deltas",
+    )
+    SECURE_UNTRACKED = (
+        Reason.SECURE,
+        "is exact, since the server once needed the clients' compressed copies of it "
+        "to correct a secure sum, and no longer had them",
+    )
+    SECURE_SMALL = (
+        Reason.SECURE,
+        "is small or holds running statistics, and so is lossless under secure "
+        "aggregation",
+    )
+    SECURE_VARIANCES = (
+        Reason.SECURE,
+        "may hold variances or counts, and so is lossless under secure aggregation: "
+        "it has no negative entry, or a long run, row or column of positive ones",
+        "send such values as arrays of their own",
+    )
+    SECURE_PRUNED = (
+        Reason.SECURE,
+        "is masked, and is sent at full width, so that its many zeros get no noise",
+    )
+    SECURE_WRITTEN = (
+        Reason.SECURE,
+        'is masked, and is sent at full width, as uplink="identity()" and "f16()" ask',
+        "omit uplink=",
+    )
+    SECURE_PRIVATE = (
+        Reason.SECURE,
+        "is masked, and is sent at full width, since a window would reveal the size of "
+        "the sum before the DP wrapper adds its noise",
+    )
+    SECURE_FLOAT64 = (
+        Reason.SECURE,
+        "is masked, and is sent at full width, as part of a small model in float64",
+        'if the features are standardized, use float32 or preset="compact"',
+    )
+    SECURE_LACKED_BITS = (
+        Reason.SECURE,
+        "is masked, and is sent at full width, since a client has missed the last "
+        "round's second request",
+    )
+    SECURE_LARGE_SUM = (
+        Reason.SECURE,
+        "is masked, and is sent at full width, since its last sum fits no window",
+    )
+    # Only checkpoints of release 0.13 have the next two causes.
     SECURE_PACKED = (
         Reason.SECURE,
         "is masked, and keeps all its bits: in a first round, as a scalar or exact "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from flwr.app import Message
 from flwr.serverapp.strategy import (
@@ -36,10 +36,14 @@ LINEAR = tuple(
     for cls in (FedAvg, FedAvgM, FedAdam, FedYogi, FedAdagrad, DiLoCo)
 )
 
+#: The base class of `DPFedAvgAdaptive` too; by name, since Flower will remove both.
+_DEPRECATED_CLIPPING = "DPFedAvgFixed"
+
 #: Differential privacy wrappers whose noise assumes that clients clip their updates.
 CLIPPED_BY_CLIENTS = (
     DifferentialPrivacyClientSideAdaptiveClipping,
     DifferentialPrivacyClientSideFixedClipping,
+    _DEPRECATED_CLIPPING,
 )
 
 #: Differential privacy wrappers that clip each update on the server.
@@ -186,28 +190,47 @@ def check_individual_updates(name: str, feedback: Feedback) -> None:
 def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) -> None:
     """Check that compression preserves client-side clipping for differential privacy.
 
+    The deprecated wrappers pass, because releases before 0.14 accepted any setting with
+    them. Such a run warns when it sends its first model.
+
     Raises
     ------
     SettingError
         If a decoded update could have a larger norm than the clipped one: error
         feedback adds the residual, and some compressors increase the norm.
     """
-    if not is_or_wraps(strategy, CLIPPED_BY_CLIENTS):
+    current = (kind for kind in CLIPPED_BY_CLIENTS if kind != _DEPRECATED_CLIPPING)
+    if not is_or_wraps(strategy, current):
         return
-    used = codec.compressors
-    if isinstance(codec.rules, Compressor) and not isinstance(codec.rules, Identity):
-        used = [*used, F16()]  # for small tensors
-    longer = [str(c) for c in used if not c.norm_nonincreasing]
+    if (unsafe := describe_unsafe_settings(feedback, [codec])) is not None:
+        name = type(strategy).__name__
+        msg = f"Compressed: {name} relies on client-side clipping, but {unsafe}"
+        raise SettingError(msg)
+
+
+def describe_unsafe_settings(
+    feedback: Feedback, codecs: Iterable[ModelCodec]
+) -> str | None:
+    """Name the settings that can lengthen a clipped update, if any, and the remedy."""
+    longer = list[str]()
+    for codec in codecs:
+        used = codec.compressors
+        if isinstance(codec.rules, Compressor) and not isinstance(
+            codec.rules, Identity
+        ):
+            used = [*used, F16()]  # for small tensors
+        longer = [str(c) for c in used if not c.norm_nonincreasing]
+        if longer:  # one round of a schedule stands for all
+            break
     if feedback.has_memory:
         longer.append(f'feedback="{feedback}"')
-    if longer:
-        msg = (
-            f"Compressed: {type(strategy).__name__} relies on client-side clipping, "
-            f"but {', '.join(longer)} can increase the norm of a clipped update; use "
-            'feedback="plain" and compressors that do not increase the norm, such as '
-            'uplink="*: topk(fraction=0.3)"'
-        )
-        raise SettingError(msg)
+    if not longer:
+        return None
+    return (
+        f"{', '.join(longer)} can increase the norm of a clipped update; use "
+        'feedback="plain" and compressors that do not increase the norm, such as '
+        'uplink="*: topk(fraction=0.3)"'
+    )
 
 
 def check_moments(strategy: Strategy, *, linear: bool) -> None:
@@ -290,9 +313,10 @@ def uses_default_metric_aggregation(strategy: Strategy) -> bool:
     return getattr(function, "__module__", "").startswith("flwr.")
 
 
-def is_or_wraps(strategy: object, kinds: tuple[type, ...]) -> bool:
+def is_or_wraps(strategy: object, kinds: Iterable[type | str]) -> bool:
     """Return whether a strategy, or one that it wraps, has one of Flower's classes."""
-    names = {kind.__name__ for kind in kinds}  # the same in both of Flower's APIs
+    # The names are the same in both of Flower's APIs.
+    names = {kind if isinstance(kind, str) else kind.__name__ for kind in kinds}
     return any(
         cls.__name__ in names and cls.__module__.startswith("flwr.")
         for layer in unwrap_strategies(strategy)

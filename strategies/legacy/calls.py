@@ -26,7 +26,7 @@ from flwr.app import (
 from flwr.common import Code, Parameters, Status
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
-from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
+from fl_lowrank.flower.arrays import Model, views_of, wrap_bytes_in_record
 from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
 from fl_lowrank.legacy import wire
 from fl_lowrank.legacy.arrays import (
@@ -42,6 +42,7 @@ from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
 from ..incoming.matching import is_compressed
+from ..inner.traits import describe_unsafe_settings
 from ..ledger import Purpose
 from ..reporting.envelopes import LEGACY_CALL
 from ..reporting.value_sizes import measure_value
@@ -53,6 +54,10 @@ from .shapes import Form, describe_form, find_odd_forms
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
+_UNSAFE_CLIPPING = (
+    "%s: the privacy guarantee does not hold, because the strategy relies on "
+    "client-side clipping, but %s"
+)
 
 
 class MaskedReply(NamedTuple):
@@ -182,6 +187,9 @@ class Calls:
             resolve_indices("personal", uplink.personal, model),
         )
         self.run.begin(model)
+        state = self.run.state
+        integers = {n for n, x in views_of(model).items() if x.dtype.kind != "f"}
+        state.secure = state.secure._replace(integers=state.secure.integers | integers)
 
     def log_settings(self) -> None:
         """Log the uplink's settings once, as soon as the run has begun."""
@@ -190,7 +198,14 @@ class Calls:
             if self.has_logged_settings or not run.has_begun:
                 return
             self.has_logged_settings = True
-            run.explain_defaults()
+            state, unsafe = run.state, None
+            if run.compresses and run.settings.is_clipped:
+                feedback = state.feedback_state.feedback
+                unsafe = describe_unsafe_settings(feedback, state.uplink.codecs)
+            if unsafe is None:
+                run.explain_defaults()
+            else:  # only the deprecated DP wrappers get this far
+                state.advice.warn_once(_UNSAFE_CLIPPING, unsafe)
             run.log_settings()
 
     @property

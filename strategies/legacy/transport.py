@@ -141,6 +141,7 @@ class Transport:
             cid = getattr(self.proxies.get(node), "cid", node)
             with calls.run.lock:
                 bypass = self.secure.plan_call(node, ins) if is_masked else None
+                self.secure.plan_downlink(ins)
                 call, ins = calls.open(node, str(cid), purpose, ins, timeout, bypass)
                 if is_masked:
                     self.secure.attach_plan(call)

@@ -105,7 +105,7 @@ def test_two_lines_compress_and_count_as_plain_flower(caplog):
         total = sum(row["bytes_dense"] for row in rows)
         assert total == sum(r[f"bytes_{direction}_dense"] for r in ledger.rounds())
     assert not list_warnings(caplog)
-    first = next(m for m in caplog.messages if m.startswith("Compressed"))
+    first = next(m for m in caplog.messages if "secure aggregation;" in m)
     assert 'set uplink="identity()", downlink=None' in first
 
 
@@ -114,7 +114,7 @@ def test_each_kind_of_array_takes_its_way():
     weights = [rng.normal(0.0, 0.1, (60, 50)).astype(np.float32) for _ in range(5)]
     pruned, padded, mixed, listed, ordinary = weights
     pruned[rng.random(pruned.shape) < 0.3] = 0.0
-    padded[0] = 0.0
+    padded[:4] = 0.0
     mixed[:, 3] = 1.0
     ways = {
         "full": [pruned, padded, mixed, np.abs(ordinary) + 0.1],
@@ -127,7 +127,7 @@ def test_each_kind_of_array_takes_its_way():
     def work(arrays, client, round_):
         new = take_steps()(arrays, client, round_)
         new[0] *= arrays[0] != 0.0
-        new[1][0] = 0.0
+        new[1][:4] = 0.0
         new[5], new[-1] = np.array(3.0), np.array(7)
         return new
 
@@ -136,7 +136,7 @@ def test_each_kind_of_array_takes_its_way():
     assert ours.list_ways(2) == [*expected, "full", "full", "packed"]
     last, plain = ours.inner.models[2], federate_plainly(work, 2, model=model)
     assert np.array_equal(last[0] == 0.0, plain.inner.models[2][0] == 0.0)
-    assert not last[1][0].any()
+    assert not last[1][:4].any()
     for index in 2, 3, 4, 5, 6, 8, 9, 10:
         wanted = plain.inner.models[2][index]
         np.testing.assert_allclose(last[index], wanted, atol=2 * ROUNDING)
@@ -179,7 +179,7 @@ def test_counts_arrive_as_with_plain_flower(accumulates):
         counts = counts + accumulates * arrays[2] / 4
         return [*take_steps()(arrays[:2], client, round_), counts]
 
-    model = create_model(np.zeros_like(usual))
+    model = create_model(np.zeros(usual.shape))
     ours, plain = (run(work, 4, model=model) for run in (federate, federate_plainly))
     assert ours.list_ways(4) == ["window", "full", "full"]
     found, wanted = (outcome.inner.models[4][2] for outcome in (ours, plain))

@@ -18,20 +18,23 @@ from typing import Any
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.common import FitRes, Parameters
 
+from fl_lowrank.defaults import DEFAULT_DOWNLINK, PRESETS
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.flower.arrays import views_of
 from fl_lowrank.flower.coalescing import estimate_socket_bytes
 from fl_lowrank.flower.internals import log
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
+from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
-from fl_lowrank.plan.findings import identify_arrays
 from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.protocol_versions import WINDOWS
+from fl_lowrank.sampling import Arrays
 
 from ...ledger import Direction, Purpose
 from ...messaging.compressed_downlink import CompressedDownlink
+from ...messaging.run_state import RunState
 from ...reporting.envelopes import estimate_envelopes
 from ...reporting.value_sizes import measure_content
 from ..calls import Call, Calls, MaskedReply, copy_parameters
@@ -42,10 +45,10 @@ _SETUP, _COLLECT, _UNMASK = "setup", "collect_masked_vectors", "unmask"
 #: The size of a masked integer in Flower's own replies.
 _PLAIN_BYTES = 8
 
-_FIRST_LINE = (
-    "Compressed: secure aggregation; clients send %s. For statistics, for noise that "
-    "the app's own code adds, and for a DP wrapper outside Compressed, set "
-    'uplink="identity()", downlink=None'
+_FIRST_LINE = "%s: secure aggregation; clients send %s%s"
+_WHEN_TO_PACK = (
+    ". For statistics, for noise that the app's own code adds, and for a DP wrapper "
+    "outside Compressed, set "
 )
 _WIDTHS = {
     ways.Width.PACKED: "their masked integers packed, so the result is Flower's",
@@ -87,7 +90,7 @@ _BYPASSED = (
 
 
 class SecureAggregation:
-    """The state of a run's secure aggregation; a checkpoint holds none of it.
+    """The state of a run's secure aggregation; a checkpoint holds only its findings.
 
     Attributes
     ----------
@@ -98,7 +101,8 @@ class SecureAggregation:
     def __init__(self, calls: Calls) -> None:
         self.calls = calls
         self._is_off = not calls.run.compresses
-        self._width: ways.Width | None = None  # until the first secure round
+        self._narrowest = ways.Way(ways.Width.WINDOW)  # of the last secure round
+        self._decided: tuple[Parameters, list[ways.Way]] | None = None
         self._round: SecureRound | None = None
         self._last: ways.LastSum | None = None
         self._needs_full_width = False
@@ -126,13 +130,11 @@ class SecureAggregation:
         self.calls.counts_plain_dtypes = True
         if self._is_off:
             return
-        if self._width is None:
-            self._width = ways.select_width(self.calls.run.settings)
-            self.calls.has_logged_settings = True
-            log(INFO, _FIRST_LINE, _WIDTHS[self._width])
+        self.calls.has_logged_settings = True  # they do not describe masked replies
         record = masked.get_stage_record(content)
         stage = record.get("stage")
         if stage == _SETUP:
+            ways.check_settings(self.calls.run.settings)
             ranges = _read_ranges(record)
             self._round = None if ranges is None else SecureRound(ranges)
         if not can_restore:
@@ -169,6 +171,24 @@ class SecureAggregation:
             self._is_off = True
             self.calls.run.state.advice.warn_once(_UNTOUCHED, reason)
 
+    def plan_downlink(self, ins: Any) -> None:
+        """Prepare the downlink for a model, if the run has had a secure sum."""
+        if self.calls.run.state.secure.rounding is not None:
+            self._choose_ways(getattr(ins, "parameters", None))
+
+    def _choose_ways(self, parameters: Any) -> list[ways.Way]:
+        """Return the ways of a model's arrays, and tell the downlink its part."""
+        parameters, state = copy_parameters(parameters), self.calls.run.state
+        if self._decided is None or self._decided[0] != parameters:
+            model = views_of(self.calls.read_model(parameters))
+            chosen = {
+                name: ways.choose_way(i, name, x, self._narrowest, self._last, state)
+                for i, (name, x) in enumerate(model.items())
+            }
+            self._decided = parameters, list(chosen.values())
+            _configure_downlink(state, chosen)
+        return self._decided[1]
+
     def plan_call(self, node: int, ins: Any) -> Cause | None:
         """Plan the round at its first model; return why a call gets no plan, if so."""
         round_, state = self._round, self.calls.run.state
@@ -177,8 +197,7 @@ class SecureAggregation:
         with self.calls.run.lock:
             model = views_of(self.calls.read_model(ins.parameters))
             if round_.plan is None:
-                round_.names, round_.model = list(model), list(model.values())
-                round_.plan = self._create_plan(round_, model)
+                self._plan_round(round_, ins.parameters, model)
             if not model:
                 return Cause.NO_ARRAYS
             if not state.registry.is_registered(node):
@@ -190,21 +209,37 @@ class SecureAggregation:
             return Cause.SECURE_UNTOUCHED
         return None
 
-    def _create_plan(self, round_: SecureRound, model: Mapping[str, Any]) -> Plan:
-        run = self.calls.run
+    def _plan_round(self, round_: SecureRound, parameters: Any, model: Arrays) -> None:
+        run, ranges = self.calls.run, round_.ranges
+        self._narrowest = ways.select_narrowest(
+            run.state, ranges, lacks_bits=self._needs_full_width
+        )
+        self._decided = None
+        round_.names, round_.model = list(model), list(model.values())
+        round_.ways = self._choose_ways(parameters)
+        round_.nmse = ways.select_target(run.state)
         windows: tuple[Window | None, ...] = ()
-        if self._last is None:
-            # The mean of packed arrays would keep the downlink's error.
+        # A mean that cannot be compared with the model would keep the downlink's error.
+        if self._narrowest.width is ways.Width.PACKED:
+            run.outbox.exact_cause = self._narrowest.up
+        elif self._last is None:
             run.outbox.exact_cause = Cause.SECURE_START
         else:
             if ways.has_unmatched_arrays(model, self._last):
                 run.outbox.exact_cause = Cause.SECURE_RESHAPED
-            if self._width is ways.Width.WINDOW and not self._needs_full_width:
-                round_.nmse = ways.select_target(run.state)
-            windows = ways.choose_windows(
-                model, self._last, round_.ranges, run.state, round_.nmse
-            )
-        return Plan(round_.ranges, secrets.randbits(64), windows)
+            windows = ways.fit_windows(round_.ways, self._last, ranges, round_.nmse)
+        round_.plan = Plan(ranges, secrets.randbits(64), windows)
+
+    def _log_first_line(self) -> None:
+        """Say what clients send, and name the unset settings that would pack it all."""
+        state, width = self.calls.run.state, self._narrowest.width
+        unset = []
+        if not state.uplink.is_lossless:
+            unset.append('uplink="identity()"')
+        if state.settings.auto_downlink or state.settings.downlink is not None:
+            unset.append("downlink=None")
+        advice = "" if width is ways.Width.PACKED else _WHEN_TO_PACK + ", ".join(unset)
+        state.advice.warn_once(_FIRST_LINE, _WIDTHS[width], advice, level=INFO)
 
     def attach_plan(self, call: Call) -> None:
         """Mark a call as masked, and give it the round's plan if it has a request."""
@@ -245,6 +280,7 @@ class SecureAggregation:
             state.ledger.add_dropped(self.calls.round)
             return str(error)
         if arrays:
+            self._log_first_line()
             record = reply.config_records[masked.STAGE_RECORD]
             record[masked.MASKED_KEY] = [array.tensor for array in arrays]
             call.masked = call.masked._replace(costs=_list_costs(arrays[1:], round_))
@@ -292,15 +328,16 @@ class SecureAggregation:
     def restore_sum(self, results: Any, proxies: Mapping[int, Any]) -> bool:
         """Give the results the true mean; return False if the round has none."""
         round_, self._round = self._round, None
-        self._global_model = None
+        self._global_model = self._decided = None
         self.calls.run.outbox.exact_cause = None
         fits = _list_fit_results(results)
         if round_ is None or round_.plan is None:
             if not self.calls.has_trained and _share_parameters(fits):
                 self._turn_off(_OTHER_GRID)
             return True
-        is_measured = self._width is not ways.Width.PACKED and not self._is_off
-        is_measured = is_measured and round_.ranges.allows_differences
+        is_measured = (
+            not self._is_off and self._narrowest.width is not ways.Width.PACKED
+        )
         if not fits or not (is_measured or round_.has_differences):
             return True
         try:
@@ -323,14 +360,22 @@ class SecureAggregation:
 
     def record_global_model(self, parameters: Any) -> None:
         """Tell the downlink which arrays of a new global model must arrive exactly."""
-        downlink = self.calls.run.state.downlink
-        if self._last is None or self._is_off:
-            return
-        if isinstance(downlink, CompressedDownlink):
-            with self.calls.run.lock:
-                model = views_of(self.calls.read_model(parameters))
-                plans = ways.plan_downlink(model, self._last)
-                downlink.server.planner.record_reply(plans, identify_arrays(model))
+        if self.calls.run.state.secure.rounding is not None:
+            self._choose_ways(parameters)
+
+
+def _configure_downlink(state: RunState, chosen: Mapping[str, ways.Way]) -> None:
+    """Give a compressed downlink the exact arrays and the compressor of a model."""
+    if not isinstance(state.downlink, CompressedDownlink):
+        return
+    server, settings = state.downlink.server, state.settings
+    server.planner.exact_causes = {n: w.down for n, w in chosen.items() if w.down}
+    if (
+        settings.auto_downlink
+        and state.uplink.preset.downlink == PRESETS["compact"].downlink
+    ):
+        setting = parse_scheduled(DEFAULT_DOWNLINK)
+        server.requirements = replace(server.requirements, setting=setting)
 
 
 def _read_ranges(record: Mapping[str, Any]) -> Ranges | None:
@@ -376,13 +421,15 @@ def _list_costs(
 ) -> list[ArrayCost]:
     costs = []
     for index, array in enumerate(arrays):
+        name, cause = str(index), None
+        if index < len(round_.model) and array.shape == round_.model[index].shape:
+            name, cause = round_.names[index], round_.ways[index].up
         if array.window is None:
-            mode, cause = Mode.EXACT, Cause.SECURE_PACKED
+            mode, cause = Mode.EXACT, cause or Cause.SECURE_OTHER_SHAPE
         elif array.window == round_.ranges.full_width:
-            mode, cause = Mode.LOSSLESS, Cause.SECURE_FULL_WIDTH
+            mode, cause = Mode.LOSSLESS, cause or Cause.SECURE_LARGE_SUM
         else:
-            mode, cause = Mode.COMPRESSED, None
-        name = round_.names[index] if index < len(round_.names) else str(index)
-        sizes = array.num_bytes, _PLAIN_BYTES * array.size
+            mode = Mode.COMPRESSED
+        sizes = array.num_bytes, _PLAIN_BYTES * math.prod(array.shape)
         costs.append(ArrayCost(name, mode, Reason.SECURE, *sizes, cause))
     return costs

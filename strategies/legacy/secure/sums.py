@@ -38,7 +38,7 @@ from ...reporting.envelopes import REGISTRATION
 from ..calls import Calls, copy_parameters
 from ..inbox import read_valid_arrays
 from ..register import ask_for_properties
-from .ways import LastSum, is_too_coarse
+from .ways import LastSum, Way, is_too_coarse
 
 _FETCHING = (
     "Compressed: the secure sum has outgrown or fallen below the windows of %s arrays; "
@@ -80,10 +80,10 @@ class SecureRound:
         The workflow's timeout.
     plan : Plan, optional
         None until the first model is sent.
-    names, model : list
-        The arrays of that model.
-    nmse : float, optional
-        The target of the windows; None if all have the full width.
+    names, model, ways : list
+        The arrays of that model, and how each is sent.
+    nmse : float
+        The target of the windows.
     sent : dict
         Each model that was sent, with its arrays, by the identities of its tensors.
     dithers : dict
@@ -101,7 +101,8 @@ class SecureRound:
     plan: Plan | None = None
     names: list[str] = field(default_factory=list)
     model: list[NDArray[Any]] = field(default_factory=list)
-    nmse: float | None = None
+    ways: list[Way] = field(default_factory=list)
+    nmse: float = 0.0
     sent: dict[tuple[int, ...], tuple[Parameters, list[NDArray[Any]]]] = field(
         default_factory=dict
     )
@@ -161,7 +162,9 @@ class SecureRound:
             for result in results:  # in place, which frees the workflow's own copy
                 result.parameters.tensors = unmasked.tensors
         step = 2.0 * self.ranges.clipping / weight
-        return LastSum(sizes, self.ranges.num_clients, step, len(nodes) * step)
+        state = calls.run.state
+        state.secure = state.secure._replace(rounding=len(nodes) * step)
+        return LastSum(sizes, self.ranges.num_clients, step)
 
     def _list_terms(self, index: int) -> list[Term]:
         contributions = self.contributions.values()
@@ -190,7 +193,7 @@ class SecureRound:
         wanted = [
             index
             for index, x in found.items()
-            if x is None or (self.nmse is not None and is_too_coarse(x.size, self.nmse))
+            if x is None or is_too_coarse(x.size, self.nmse)
         ]
         if not wanted:
             return unwrapped

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, MutableMapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from ..plan.facts import Patterns
 from ..rng import stream
 from ..wire.refusals import Refusal
 from .client_record import ClientRecord
-from .delivery import MAX_ENCODINGS, Delivery, Sender
+from .delivery import MAX_ENCODINGS, Delivery, Encoding, Sender
 from .initial import InitialModel
 from .precision import Requirements, follows_updates
 from .proof import Proof
@@ -61,6 +61,8 @@ class Activity:
         The root mean square of each update of the last round that had any.
     has_trained, has_evaluated : bool
         Whether any client was sent a model to train, and to evaluate.
+    encodings : dict
+        The last compressed model of each served client; a checkpoint omits them.
     """
 
     completed_rounds: int | None = None
@@ -71,6 +73,7 @@ class Activity:
     update_round: int | None = None
     has_trained: bool = False
     has_evaluated: bool = False
+    encodings: dict[str, Encoding] = field(default_factory=dict)
 
     def record_update(self, client: str, round_: int, rms: float) -> None:
         """Record the size of a client's update, in the units of the model."""
@@ -139,6 +142,7 @@ class Downlink:
             activity.completed_rounds = completed_rounds
             activity.num_served_before = len(activity.served)
             activity.served = {}
+            activity.encodings = {}
             for delivery in self.deliveries.values():
                 if delivery.is_crowded:
                     self._merge_references(delivery)
@@ -205,6 +209,9 @@ class Downlink:
         for client in sorted(clients, key=lambda c: -holders[records[c].sent]):
             initial = self.initial.match(clients[client], target)
             routes[client] = assign_route(sender, records[client], initial)
+            encoding = routes[client].encoding
+            plans = encoding.plans or sender.delivery.plans
+            self.activity.encodings[client] = replace(encoding, plans=plans)
             if client in self._evicted and routes[client].begins:
                 self._num_returns += 1
             self._evicted.discard(client)
@@ -361,6 +368,7 @@ class Downlink:
 
     def withdraw_message(self, client: str) -> None:
         """Record that a client's next reply says nothing about what it holds."""
+        self.activity.encodings.pop(client, None)
         if client in self.clients:
             self.clients[client].is_awaited = False
 

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 from io import BytesIO
 from math import prod
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
@@ -35,6 +35,8 @@ from .windows import (
     unpack_bits,
 )
 
+Shapes: TypeAlias = tuple[tuple[int, ...], ...]
+
 #: Flower's record in each message of a secure aggregation, and its masked arrays.
 STAGE_RECORD, MASKED_KEY = "secaggplus_configs", "masked_params"
 #: Key of a ConfigRecord with the packed `Plan`, and of that value.
@@ -45,6 +47,8 @@ OMITTED_BITS_KEY = "fl-lowrank-omitted-bits"
 _PLAN_MAGIC, _REPLY_MAGIC, _OMITTED_MAGIC = b"FP", b"FW", b"FO"
 _PLAN = struct.Struct("<QddQBdI")
 _SEED = struct.Struct("<Q")
+#: The limits of a frame. A shape's nonzero lengths may multiply to `_MAX_LENGTH`.
+_MAX_ARRAYS = 1 << 15
 _MAX_DIMENSIONS = 32
 _MAX_LENGTH = 1 << 40
 
@@ -172,25 +176,58 @@ def expand_reply(
     Raises
     ------
     WireError
-        If the frame is damaged, or answers another plan.
+        If the frame is damaged, exceeds a limit, or answers another plan.
     """
     if len(tensors) != 1:
         raise WireError(f"masked reply: expected one frame, found {len(tensors)}")
     reader = _open_frame(tensors[0], _REPLY_MAGIC, plan.seed)
+    packed = Window(0, plan.ranges.modulus_bits)
+    # The whole frame is checked before any array is expanded.
     arrays = list[ExpandedArray]()
     while reader.left or not arrays:
+        if len(arrays) > _MAX_ARRAYS:
+            msg = (
+                f"masked reply: expected at most {_MAX_ARRAYS} arrays, found more; "
+                "join small arrays"
+            )
+            raise WireError(msg)
         before = reader.left
-        ndim = reader.varint(_MAX_DIMENSIONS, "the number of dimensions")
-        shape = tuple(reader.varint(_MAX_LENGTH, "a dimension") for _ in range(ndim))
+        shape = _read_shape(reader)
         size = prod(shape)
         window = _select_window(plan, sent, len(arrays) - 1, shape)
         checksums = reader.take(plan.count_checksum_bytes(size)) if window else None
-        used = window or Window(0, plan.ranges.modulus_bits)
-        data = reader.take(count_packed_bytes(size, used.bits))
-        tensor = _expand_array(data, shape, used, plan.ranges)
+        data = reader.take(count_packed_bytes(size, (window or packed).bits))
         num_bytes = before - reader.left
-        arrays.append(ExpandedArray(tensor, shape, num_bytes, window, checksums))
+        arrays.append(ExpandedArray(data, shape, num_bytes, window, checksums))
+    if (shape := arrays[0].shape) != (1,):
+        raise WireError(f"masked reply: expected one weight, found the shape {shape}")
+    for i, x in enumerate(arrays):
+        tensor = _expand_array(x.tensor, x.shape, x.window or packed, plan.ranges)
+        arrays[i] = x._replace(tensor=tensor)
     return arrays
+
+
+def _read_shape(reader: Reader) -> tuple[int, ...]:
+    ndim = reader.varint(_MAX_DIMENSIONS, "the number of dimensions")
+    shape = tuple(reader.varint(_MAX_LENGTH, "a dimension") for _ in range(ndim))
+    # An empty array takes no bytes, but NumPy still multiplies its other lengths.
+    if prod(length for length in shape if length) > _MAX_LENGTH:
+        msg = (
+            f"masked reply: expected lengths whose product is at most {_MAX_LENGTH}, "
+            f"found the shape {shape}"
+        )
+        raise WireError(msg)
+    return shape
+
+
+def read_shapes(tensors: Sequence[bytes]) -> Shapes:
+    """Return the shapes of a reply's tensors; `WireError` unless all hold numbers."""
+    shapes = []
+    for data in tensors:
+        if (x := read_array(data)) is None:
+            raise WireError("masked reply: expected NumPy arrays, found other bytes")
+        shapes.append(x.shape)
+    return tuple(shapes)
 
 
 def _expand_array(

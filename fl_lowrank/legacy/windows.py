@@ -31,7 +31,8 @@ Bytes: TypeAlias = bytes | memoryview
 
 #: Entries that are packed together, and share their checksums. Part of the format.
 CHUNK = 1 << 15
-#: An overflow escapes the checksums with a probability of at most 2 to the minus this.
+#: An overflow escapes the checksums with a probability of at most 2 to the minus this,
+#: if the clients' values are finite. Flower casts NaN to a number beyond any window.
 _CERTAINTY_BITS = 41
 #: The unmasked sum arrives in float64, from which a larger one cannot be recovered.
 _MAX_MODULUS_BITS = 48
@@ -424,6 +425,22 @@ def unwrap_sum(
         meter.add(sums, models)
         mean[chunk] = ranges.compute_mean(sums + 0.5 * is_odd, count, weight)
     return Unwrapped(mean, meter.compute_size(flat.size, noise))
+
+
+def replace_models(
+    mean: NDArray[Any], old: Sequence[Term], new: Sequence[Term], ranges: Ranges
+) -> Floats:
+    """Return a flat mean in which the arrays of ``new`` replace those of ``old``.
+
+    Both list all clients of the sum. A term that is in both changes nothing.
+    """
+    flat, result = mean.reshape(-1), np.empty(mean.size)
+    count, weight = len(old), sum(term.weight for term in old)
+    for chunk in list_chunks(flat.size):
+        sums = ranges.recover_sums(flat[chunk], count, weight)
+        sums += _sum_models(new, chunk, ranges) - _sum_models(old, chunk, ranges)
+        result[chunk] = ranges.compute_mean(sums, count, weight)
+    return result
 
 
 def _sum_models(terms: Sequence[Term], chunk: slice, ranges: Ranges) -> Integers:

@@ -278,6 +278,7 @@ def _receive(
     # A result is written back last, because all results are checked together.
     kept = list[tuple[Message, Callable[[], RecordDict] | None]]()
     again = []
+    masked_places = dict[int, int]()  # in `kept`, by node
     for arrival in arrivals:
         reply, task, result, failure = arrival
         pushed = transport.pushed.pop(arrival.request_id, None)
@@ -291,6 +292,7 @@ def _receive(
             continue
         call, message = pushed
         if failure is None and call.is_masked:
+            masked_places[call.node] = len(kept)
             kept.append((_close_masked(transport, call, reply, result), None))
             continue
         if failure is None:
@@ -302,6 +304,9 @@ def _receive(
             again.append(_renew(message))
         else:
             kept.append((failure, None))
+    for node, reason in transport.secure.reject_odd_replies(masked_places).items():
+        reply, _ = kept[masked_places[node]]
+        kept[masked_places[node]] = error_reply(reply, reason), None
     for id_ in transport.pushed.keys() & awaited:
         call, _ = transport.pushed.pop(id_)
         transport.fail(call, ErrorCode.MESSAGE_UNAVAILABLE, "no reply")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from copy import deepcopy
 
 import numpy as np
@@ -19,6 +20,7 @@ from flwr.server.workflow import SecAggPlusWorkflow, SecAggWorkflow
 
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.clients.storage.default import load_from_context
+from fl_lowrank.codecs.numbers import write_varint
 from fl_lowrank.compare import compare_app
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.legacy import masked
@@ -326,11 +328,17 @@ def test_an_overflow_without_all_bits_keeps_the_old_model(mod, caplog):
     assert "partition-1" in warning
 
 
-def test_a_coarse_sum_is_used_if_bits_are_missing():
-    work = take_steps(lambda round_: 1.0 if round_ == 1 else 0.01)
+@pytest.mark.parametrize(("scale", "is_used"), [(0.13, True), (0.01, False)])
+def test_a_coarse_sum_warns_and_is_used_only_above_its_noise(scale, is_used, caplog):
+    work = take_steps(lambda round_: 1.0 if round_ == 1 else scale)
     ours = federate(work, mods=on_second_request(fail))
-    change = ours.inner.models[2][0] - ours.inner.models[1][0]
-    assert 0.0 < change.std() < 0.11 * compute_mean_update(change.shape, 1).std()
+    (warning,) = list_warnings(caplog)
+    if is_used:
+        stated = float(re.search(r"an NMSE of (\S+)\. ", warning)[1])
+        assert stated == pytest.approx(ours.measure_error(2, scale), rel=0.1)
+    else:
+        assert "round 2 keeps the old model" in warning
+        assert np.array_equal(ours.inner.models[2][0], ours.inner.models[1][0])
     assert ours.list_ways(3)[0] == "full"
 
 
@@ -460,12 +468,15 @@ def clip_on_server(strategy):
 @pytest.mark.parametrize("outer", [clip_on_server, Scaling])
 @pytest.mark.parametrize("uplink", ["identity()", "auto"])
 def test_a_sum_that_an_outer_wrapper_has_changed_is_discarded(outer, uplink, caplog):
-    ours = federate(wrap=lambda s: outer(Compressed(s, uplink, downlink=True, seed=0)))
-    assert list(ours.inner.means) == [1, 3]
-    assert list(ours.plans) == [1, 2]
-    assert ours.measure_error(3) < EXACT
-    (warning,) = list_warnings(caplog)
-    assert "fails verification" in warning
+    ours = federate(
+        num_rounds=4, wrap=lambda s: outer(Compressed(s, uplink, downlink=True, seed=0))
+    )
+    assert list(ours.inner.means) == [1, 4]
+    assert list(ours.plans) == [1, 2, 3]
+    assert ours.measure_error(4) < EXACT
+    first, second = list_warnings(caplog)
+    assert "If the next round fails too" in first
+    assert "so later rounds are not compressed" in second
 
 
 def test_a_sum_that_has_bypassed_the_wrapper_ends_the_run():
@@ -760,6 +771,9 @@ def test_an_impossible_plan_is_refused(plan):
         SEED + b"\1\2abcd",
         SEED + b"\2" + b"\xff\xff\xff\xff\x0f" * 2,  # 2 ** 64 entries
         SEED + b"\x7f",
+        SEED + b"\1\0",  # no weight
+        SEED + b"\1\1abcd\3\0" + 2 * write_varint(2**40),  # empty, but impossible
+        pytest.param(SEED + b"\1\1abcd" + b"\1\0" * 5_000_000, id="many arrays"),
     ],
 )
 def test_a_forged_frame_is_refused(body):

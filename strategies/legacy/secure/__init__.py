@@ -6,6 +6,7 @@ module      purpose
 `stages`    follows the stages of Flower's workflow
 `ways`      decides how each array is sent, in both directions
 `sums`      verifies and unwraps a round's secure sum
+`held`      reconstructs the compressed models that the clients have held
 ==========  ===================================================================
 
 The arithmetic and the formats, which clients need too, are in `fl_lowrank.legacy`.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from logging import INFO, WARNING
@@ -32,6 +32,7 @@ from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.protocol_versions import WINDOWS
 from fl_lowrank.sampling import Arrays
 
+from ...incoming.checks import find_minority
 from ...ledger import Direction, Purpose
 from ...messaging.compressed_downlink import CompressedDownlink
 from ...messaging.run_state import RunState
@@ -39,11 +40,14 @@ from ...reporting.envelopes import estimate_envelopes
 from ...reporting.value_sizes import measure_content
 from ..calls import Call, Calls, MaskedReply, copy_parameters
 from . import ways
+from .held import find_held_model
 from .sums import Contribution, MissingBits, SecureRound, UnverifiedSum
 
 _SETUP, _COLLECT, _UNMASK = "setup", "collect_masked_vectors", "unmask"
 #: The size of a masked integer in Flower's own replies.
 _PLAIN_BYTES = 8
+#: Compression ends after so many unverified sums in a row; one may be due to a NaN.
+_MAX_UNVERIFIED = 2
 
 _FIRST_LINE = "%s: secure aggregation; clients send %s%s"
 _WHEN_TO_PACK = (
@@ -69,18 +73,19 @@ _NOT_MASKED = (
     "the mod has found no masked arrays to compress, so the client takes part "
     "uncompressed; write ClientApp(client_fn, mods=[CompressionMod(), secaggplus_mod])"
 )
-_DAMAGED = "Compressed: the masked reply of %s is damaged, and counts as a dropout: %s"
+_UNUSABLE = "Compressed: the masked reply of %s counts as a dropout: %s"
 _MISSING_BITS = (
-    "Compressed: round %s keeps the old model, because its secure sum has overflowed, "
-    "and not all clients have sent the omitted bits (%s). The next round has the full "
-    "width"
+    "Compressed: round %s keeps the old model, because its secure sum %s, and not all "
+    "clients have sent the omitted bits (%s). The next round has the full width"
 )
 _UNVERIFIED = (
     "Compressed: round %s keeps the old model, because its secure sum fails "
-    "verification, and later rounds are not compressed. If a wrapper outside "
-    "Compressed changes the results, make Compressed the outermost wrapper, or set "
-    'uplink="identity()", downlink=None'
+    "verification. Either a client has returned NaN, or a wrapper outside Compressed "
+    "changes the results. For such a wrapper, make Compressed the outermost one, or "
+    'set uplink="identity()", downlink=None. %s'
 )
+_MAY_STOP = "If the next round fails too, later rounds are not compressed"
+_STOPS = "The previous round has failed too, so later rounds are not compressed"
 _BYPASSED = (
     "Compressed: expected the results of a secure aggregation in aggregate_fit, found "
     "a new global model without that call. The results are meaningless until "
@@ -106,6 +111,7 @@ class SecureAggregation:
         self._round: SecureRound | None = None
         self._last: ways.LastSum | None = None
         self._needs_full_width = False
+        self._num_unverified = 0  # rounds in a row
         self._global_model: Parameters | None = None  # until its round is aggregated
 
     @property
@@ -262,8 +268,6 @@ class SecureAggregation:
         state, round_ = self.calls.run.state, self._round
         tensors = masked.find_masked_tensors(reply)
         call.masked = MaskedReply(tensors or [], None)
-        if tensors is None:
-            self._turn_off(_OTHER_FLOWER)
         if round_ is None or round_.plan is None:
             return None
         sent = self._read_sent_arrays(call, round_)
@@ -275,10 +279,9 @@ class SecureAggregation:
                     state.registry.exclude(call.node, _NOT_MASKED, permanently=True)
                 else:
                     arrays = masked.expand_reply(tensors, round_.plan, sent)
+            shapes = tuple(a.shape for a in arrays) or masked.read_shapes(tensors or [])
         except WireError as error:
-            log(WARNING, _DAMAGED, state.registry.client_key(call.node), error)
-            state.ledger.add_dropped(self.calls.round)
-            return str(error)
+            return self._drop_reply(call.node, str(error))
         if arrays:
             self._log_first_line()
             record = reply.config_records[masked.STAGE_RECORD]
@@ -286,8 +289,40 @@ class SecureAggregation:
             call.masked = call.masked._replace(costs=_list_costs(arrays[1:], round_))
         checksums = {i: a.checksums for i, a in enumerate(arrays, -1) if a.checksums}
         dither = round_.dithers.get(call.node, round_.plan.dither)
-        round_.contributions[call.node] = Contribution(weight, dither, sent, checksums)
+        held = None
+        if call.has_request:
+            held = find_held_model(state, call.node, round_.held)
+        round_.contributions[call.node] = Contribution(
+            weight, dither, sent, checksums, shapes, held
+        )
         return None
+
+    def reject_odd_replies(self, nodes: Collection[int]) -> dict[int, str]:
+        """Drop those of some nodes' replies whose shapes differ from most; say how.
+
+        Flower would raise an exception when it adds them, or broadcast them silently.
+        """
+        round_ = self._round
+        if round_ is None or not nodes:
+            return {}
+        senders = list(round_.contributions)
+        forms = [c.shapes for c in round_.contributions.values()]
+        sent = tuple(x.shape for x in round_.model)
+        reasons = {}
+        for odd, usual in find_minority(forms, [f[1:] == sent for f in forms]).items():
+            if (node := senders[odd]) in nodes:
+                del round_.contributions[node]
+                reason = _describe_difference(forms[odd], forms[usual])
+                reasons[node] = self._drop_reply(node, reason)
+        if any(not c.shapes for c in round_.contributions.values()):
+            self._turn_off(_OTHER_FLOWER)  # the masked arrays are in another place
+        return reasons
+
+    def _drop_reply(self, node: int, reason: str) -> str:
+        state = self.calls.run.state
+        log(WARNING, _UNUSABLE, state.registry.client_key(node), reason)
+        state.ledger.add_dropped(self.calls.round)
+        return reason
 
     def _read_sent_arrays(self, call: Call, round_: SecureRound) -> list[Any]:
         """Return the arrays that a client's differences refer to.
@@ -343,13 +378,16 @@ class SecureAggregation:
         try:
             self._last = round_.restore(fits, self.calls, proxies)
             self._needs_full_width = round_.lacks_bits
+            self._num_unverified = 0
         except MissingBits as error:
             self._needs_full_width = True
-            log(WARNING, _MISSING_BITS, self.calls.round, error)
+            log(WARNING, _MISSING_BITS, self.calls.round, *error.args)
             return False
         except UnverifiedSum:
-            self._is_off = True
-            log(WARNING, _UNVERIFIED, self.calls.round)
+            self._num_unverified += 1
+            self._is_off = self._is_off or self._num_unverified == _MAX_UNVERIFIED
+            outlook = _STOPS if self._is_off else _MAY_STOP
+            log(WARNING, _UNVERIFIED, self.calls.round, outlook)
             return False
         with self.calls.run.lock:
             self.calls.forget_model()  # the aggregation is the server's peak of RAM
@@ -401,6 +439,19 @@ def _read_weight(result: FitRes, ranges: Ranges) -> int:
     ):
         raise WireError(f"expected a number of examples, found {examples!r:.50}")
     return ranges.quantize_weight(examples)
+
+
+def _describe_difference(own: masked.Shapes, usual: masked.Shapes) -> str:
+    """Say how a reply differs from most; both begin with the masked weight."""
+    expected, found = f"{len(usual[1:])} arrays", str(len(own[1:]))
+    for index, (a, b) in enumerate(zip(own, usual, strict=False), -1):
+        if a != b:
+            expected, found = f"the shape {b} for array {index}", str(a)
+            break
+    return (
+        f"expected {expected}, as in most replies, found {found}; return the same "
+        "shapes from all clients"
+    )
 
 
 def _list_fit_results(results: Any) -> list[FitRes]:

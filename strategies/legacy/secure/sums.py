@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from logging import INFO
+from logging import INFO, WARNING
 from threading import TIMEOUT_MAX
 from typing import Any
 
@@ -12,11 +12,17 @@ import numpy as np
 from flwr.common import FitRes, Parameters
 from numpy.typing import NDArray
 
+from fl_lowrank.downlink.delivery import Encoding
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.arrays import record_of_views
 from fl_lowrank.flower.internals import log
-from fl_lowrank.legacy.masked import OMITTED_BITS_KEY, pack_omitted, unpack_omitted
+from fl_lowrank.legacy.masked import (
+    OMITTED_BITS_KEY,
+    Shapes,
+    pack_omitted,
+    unpack_omitted,
+)
 from fl_lowrank.legacy.windows import (
     Failure,
     Plan,
@@ -26,6 +32,7 @@ from fl_lowrank.legacy.windows import (
     Unwrapped,
     count_packed_bytes,
     measure_sum,
+    replace_models,
     unwrap_sum,
 )
 from fl_lowrank.plan.causes import Cause
@@ -34,20 +41,34 @@ from fl_lowrank.plan.rules import Mode, Reason
 from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY
 
 from ...ledger import Entry
+from ...messaging.run_state import RunState
+from ...reporting.advice import format_array_names
 from ...reporting.envelopes import REGISTRATION
 from ..calls import Calls, copy_parameters
 from ..inbox import read_valid_arrays
 from ..register import ask_for_properties
-from .ways import LastSum, Way, is_too_coarse
+from .held import HeldModel
+from .ways import LastSum, Way, is_close, is_too_coarse
 
 _FETCHING = (
     "Compressed: the secure sum has outgrown or fallen below the windows of %s arrays; "
     "fetching their omitted bits"
 )
+_COARSE = (
+    "Compressed: round %s uses a secure sum that is coarser than intended in the "
+    "arrays %s, because not all clients have sent the omitted bits (%s). All windows "
+    "together have an NMSE of %.2g. The next round has the full width"
+)
+_UNTRACKED = (
+    "Compressed: in round %s, the secure sum of the arrays %s contains the "
+    "downlink's error, because the server has not stored the clients' copies of them. "
+    "These arrays are sent exactly from now on. To store more copies, raise "
+    "FL_LOWRANK_REFERENCE_BYTES on the server"
+)
 
 
 class MissingBits(Exception):
-    """A sum has overflowed, and a client has not sent its omitted bits."""
+    """A sum is useless without omitted bits; the arguments say why, and whose."""
 
 
 class UnverifiedSum(Exception):
@@ -59,12 +80,15 @@ class Contribution:
     """One client's masked reply, without its integers; see `Term`.
 
     ``checksums`` and ``omitted`` hold the arrays that are differences, by index.
+    ``held`` is None if the client has received its model exactly.
     """
 
     weight: int
     dither: float
     sent: Sequence[NDArray[Any]]
     checksums: Mapping[int, bytes]
+    shapes: Shapes
+    held: HeldModel | None
     omitted: Mapping[int, bytes] = field(default_factory=dict)
 
 
@@ -86,6 +110,8 @@ class SecureRound:
         The target of the windows.
     sent : dict
         Each model that was sent, with its arrays, by the identities of its tensors.
+    held : dict
+        What compression has made of these models; see `find_held_model`.
     dithers : dict
         The dither of each node's plan.
     contributions : dict
@@ -106,6 +132,7 @@ class SecureRound:
     sent: dict[tuple[int, ...], tuple[Parameters, list[NDArray[Any]]]] = field(
         default_factory=dict
     )
+    held: dict[tuple[int, bytes], HeldModel] = field(default_factory=dict)
     dithers: dict[int, float] = field(default_factory=dict)
     contributions: dict[int, Contribution] = field(default_factory=dict)
     unmasked: set[int] = field(default_factory=set)
@@ -140,31 +167,70 @@ class SecureRound:
                 raise UnverifiedSum
             return None
 
-        means = read_valid_arrays(unmasked)
+        state, means = calls.run.state, read_valid_arrays(unmasked)
         unwrapped = self._unwrap_arrays(means, calls, proxies)
         sizes = dict[int, tuple[tuple[int, ...], SumSize]]()
-        for index, sent in enumerate(self.model):
-            mean = means[index] if index < len(means) else None
+        untracked = list[str]()
+        for index, (sent, given) in enumerate(zip(self.model, means, strict=False)):
             if index in unwrapped:
-                flat, size = unwrapped.pop(index)
-                record = record_of_views({"": flat.reshape(sent.shape)})
-                unmasked.tensors[index] = record[""].data
-            elif (
-                mean is not None
-                and mean.shape == sent.shape
-                and _is_weights(sent, mean)
-            ):
+                mean, size = unwrapped.pop(index)
+            elif given is not None and _is_weights(sent, given):
+                mean = given
                 size = measure_sum(mean, self._list_terms(index), self.ranges)
             else:
                 continue
             sizes[index] = sent.shape, size
-        if self.has_differences:
-            for result in results:  # in place, which frees the workflow's own copy
-                result.parameters.tensors = unmasked.tensors
+            corrected = self._remove_downlink_error(index, mean, size, state)
+            if corrected is None:
+                untracked.append(self.names[index])
+            else:
+                mean = corrected
+            if mean is not given:
+                record = record_of_views({"": mean.reshape(sent.shape)})
+                unmasked.tensors[index] = record[""].data
+        for result in results:  # in place, which frees the workflow's own copy
+            result.parameters.tensors = unmasked.tensors
+
+        if untracked:
+            log(WARNING, _UNTRACKED, calls.round, format_array_names(untracked))
         step = 2.0 * self.ranges.clipping / weight
-        state = calls.run.state
-        state.secure = state.secure._replace(rounding=len(nodes) * step)
+        state.secure = state.secure._replace(
+            rounding=len(nodes) * step,
+            untracked=state.secure.untracked.union(untracked),
+        )
         return LastSum(sizes, self.ranges.num_clients, step)
+
+    def _is_close(self, size: SumSize, state: RunState) -> bool:
+        return is_close(size, state.settings, self.ranges.num_clients)
+
+    def _remove_downlink_error(
+        self, index: int, mean: NDArray[Any], size: SumSize, state: RunState
+    ) -> NDArray[Any] | None:
+        """Return a mean without the downlink's error; None if that error is unknown.
+
+        A client's trained weights contain the error of its copy of the model, so their
+        mean must have the server's array in the place of that copy. Unwrapping makes
+        this exchange for differences, but packed weights still need it. Values that are
+        not close to the model, such as gradients, contain no copy, so for them the
+        exchange is undone.
+        """
+        name, are_weights = self.names[index], self._is_close(size, state)
+        as_sent = self._list_terms(index)
+        as_held = list(as_sent)
+        copies = dict[HeldModel, NDArray[Any] | None]()
+        for i, client in enumerate(self.contributions.values()):
+            held, is_exchanged = client.held, index in client.checksums
+            if held is None or held.is_exact(name) or is_exchanged == are_weights:
+                continue
+            if held not in copies:
+                copies[held] = held.read(name)
+            if (copy := copies[held]) is None:
+                return None
+            as_held[i] = as_sent[i]._replace(sent=copy)
+        if not copies:
+            return mean
+        old, new = (as_held, as_sent) if are_weights else (as_sent, as_held)
+        return replace_models(mean, old, new, self.ranges)
 
     def _list_terms(self, index: int) -> list[Term]:
         contributions = self.contributions.values()
@@ -190,10 +256,10 @@ class SecureRound:
         indices = {i for c in self.contributions.values() for i in c.checksums}
         found = {index: self._unwrap(index, means) for index in sorted(indices)}
         unwrapped = {i: x for i, x in found.items() if x is not None}
+        state = calls.run.state
+        sizes = {i: self._select_signal(x.size, state) for i, x in unwrapped.items()}
         wanted = [
-            index
-            for index, x in found.items()
-            if x is None or is_too_coarse(x.size, self.nmse)
+            i for i in found if i not in sizes or is_too_coarse(sizes[i], self.nmse)
         ]
         if not wanted:
             return unwrapped
@@ -201,14 +267,36 @@ class SecureRound:
         if (error := self._fetch_omitted_bits(wanted, calls, proxies)) is not None:
             self.lacks_bits = True
             if len(unwrapped) < len(found):
-                raise MissingBits(error)
-            return unwrapped  # these sums are right, only coarser than intended
+                raise MissingBits("has overflowed", error)
+            signal, noise = self._sum_windows(sizes)
+            if noise > signal:
+                raise MissingBits("is smaller than its rounding error", error)
+            names = format_array_names([self.names[index] for index in wanted])
+            log(WARNING, _COARSE, calls.round, names, error, noise / signal)
+            return unwrapped
         for index in wanted:
             unwrapped.pop(index, None)  # before another array of its size is allocated
             if (complete := self._unwrap(index, means)) is None:
                 raise UnverifiedSum
             unwrapped[index] = complete
         return unwrapped
+
+    def _select_signal(self, size: SumSize, state: RunState) -> SumSize:
+        """Return a size whose signal is what the app uses: updates, or else values."""
+        if self._is_close(size, state):
+            return size
+        values = max(size.values - size.noise, 0.0)
+        return size._replace(signal=min(size.signal, values))
+
+    def _sum_windows(self, sizes: Mapping[int, SumSize]) -> tuple[float, float]:
+        """Return the squared norms of signal and noise in all arrays with windows."""
+        assert self.plan is not None
+        signal = noise = 0.0
+        for index, size in sizes.items():
+            if self.plan.windows[index] != self.ranges.full_width:
+                signal += self.model[index].size * size.signal
+                noise += self.model[index].size * size.noise
+        return signal, noise
 
     def _unwrap(
         self, index: int, means: Sequence[NDArray[Any] | None]
@@ -302,4 +390,5 @@ class SecureRound:
 
 def _is_weights(sent: NDArray[Any], mean: NDArray[Any]) -> bool:
     """Return whether an array can have a window; Flower treats scalars differently."""
-    return sent.ndim > 0 and sent.size > 0 and mean.dtype.kind == "f"
+    has_entries = sent.ndim > 0 and sent.size > 0
+    return has_entries and mean.shape == sent.shape and mean.dtype.kind == "f"

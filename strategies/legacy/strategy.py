@@ -115,7 +115,6 @@ class LegacyStrategy(Strategy):
         model = aggregated[0] if isinstance(aggregated, tuple) else aggregated
         if isinstance(model, Parameters):
             self._last_model = copy_parameters(model)
-            transport.secure.record_global_model(model)
         with run.lock:
             run.progress.round = self._last_round = self._round_of(args, kwargs)
             if run.settings.checkpoint is not None:

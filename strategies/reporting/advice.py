@@ -116,11 +116,14 @@ class Advice:
         Whether the app uses Flower's legacy API.
     suggests_replays : bool
         Whether the user has left the setting ``replays`` at its default.
+    expected_low_ratios : tuple
+        The directions in which a small model gets 16 bits, which needs no table.
     """
 
     who: str = "Compressed"
     is_legacy: bool = False
     suggests_replays: bool = False
+    expected_low_ratios: tuple[Direction, ...] = ()
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
     _explained: set[Direction] = field(default_factory=set)
@@ -308,6 +311,7 @@ class Advice:
             direction
             for direction in _DIRECTION_NAMES
             if direction not in self._explained
+            and direction not in self.expected_low_ratios
             and ledger.compute_array_ratio(direction) < _MIN_RATIO
         ]
         if not low:

@@ -396,11 +396,6 @@ class SecureAggregation:
             )
         return True
 
-    def record_global_model(self, parameters: Any) -> None:
-        """Tell the downlink which arrays of a new global model must arrive exactly."""
-        if self.calls.run.state.secure.rounding is not None:
-            self._choose_ways(parameters)
-
 
 def _configure_downlink(state: RunState, chosen: Mapping[str, ways.Way]) -> None:
     """Give a compressed downlink the exact arrays and the compressor of a model."""

@@ -12,7 +12,6 @@ import numpy as np
 from flwr.common import FitRes, Parameters
 from numpy.typing import NDArray
 
-from fl_lowrank.downlink.delivery import Encoding
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.arrays import record_of_views

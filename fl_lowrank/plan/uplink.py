@@ -87,6 +87,8 @@ class UplinkSettings:
         Whether the strategy may add replies to its model, instead of averaging them.
     allows_renaming : bool
         Whether an array may be sent under the name of the array that it derives from.
+    keeps_short_arrays : bool
+        Whether short arrays are exact also in a tiny model without an error target.
     """
 
     patterns: Patterns
@@ -100,6 +102,7 @@ class UplinkSettings:
     receiver: Capabilities = CURRENT_PEER
     allows_deltas: bool = False
     allows_renaming: bool = True
+    keeps_short_arrays: bool = False
 
 
 @dataclass(frozen=True)
@@ -244,7 +247,8 @@ class UplinkPlanner:
             compresses_short = False
         else:
             smallest = set()
-            compresses_short = is_tiny(arrays.received)
+            may_compress = not settings.keeps_short_arrays
+            compresses_short = may_compress and is_tiny(arrays.received)
         return {
             name: UplinkFacts(
                 name,

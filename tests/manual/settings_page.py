@@ -38,7 +38,9 @@ _DEFAULTS = f"""\
 ## Default compressors
 
 `"auto"` stands for these spec strings, and for [their
-protections](presets.md).
+protections](presets.md). For a [small model in
+float64](presets.md#small-models-in-float64), it stands for `f16()` instead, except
+with `compact`.
 
 | Case | Uplink | Downlink |
 |---|---|---|

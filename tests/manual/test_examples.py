@@ -60,7 +60,7 @@ def step(weight):
     return weight + 0.1 * torch.randn(128, 1) * torch.randn(128)
 
 
-def federate(strategy, change=step, mods=None, **arguments):
+def federate(strategy, change=step, mods=None, dtype=torch.float32, **arguments):
     """Run three rounds in which four clients apply ``change`` to a matrix."""
     app = ClientApp(mods=mods or [CompressionMod()])
 
@@ -71,7 +71,7 @@ def federate(strategy, change=step, mods=None, **arguments):
         metrics = MetricRecord({"num-examples": 1})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
 
-    initial = ArrayRecord({"backbone.weight": torch.randn(128, 128)})
+    initial = ArrayRecord({"backbone.weight": torch.randn(128, 128, dtype=dtype)})
     strategy.start(LoopbackGrid(app, 4), initial, **arguments)
     return strategy
 
@@ -98,6 +98,12 @@ def test_the_log_explains_an_array_that_clients_keep(caplog):
     own = torch.randn(128, 128)
     federate(Compressed(create_fedavg(), seed=0), lambda _: own)
     assert_quoted("lossless-arrays.md", "cost most", caplog.text)
+
+
+def test_a_small_model_in_float64_saves_up_to_four_times(caplog):
+    strategy = federate(Compressed(create_fedavg(), seed=0), dtype=torch.float64)
+    assert_quoted("presets.md", "small and in float64", caplog.text)
+    assert strategy.ledger.compute_ratio("up") == pytest.approx(4.0, abs=0.1)
 
 
 def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):

@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+import pytest
+
 from benchmarks import families
 from benchmarks.federation import build_mlp
 
 
+@pytest.mark.ci
 def test_table_has_a_row_for_each_uplink(monkeypatch, capsys):
     model = partial(build_mlp, 64, 64, 10)
     task = replace(families.TASK, dataset="digits", model=model, num_samples=200)

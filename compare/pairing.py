@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Self
 
@@ -24,8 +25,10 @@ from flwr.serverapp.strategy import Result, Strategy
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients import overrides as client_overrides
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
-from fl_lowrank.parsing.values import parse_path
+from fl_lowrank.parsing.values import is_none, parse_path
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger, overrides
+from fl_lowrank.strategies.precision.uplink import Uplink
+from fl_lowrank.strategies.settings import Arguments
 
 from .client import PairedClients, is_added_by_mod
 from .grid import PairedGrid
@@ -71,6 +74,7 @@ class Pairing(Patches):
         self.record = self.recorder.record
         self._folder = folder
         self._mod = CompressionMod()
+        import_module("fl_lowrank.clients.serving")  # before any message is timed
         self._ledgers: list[Ledger] = []
         self._is_started = False
         self._num_starts = 0
@@ -189,8 +193,16 @@ class Pairing(Patches):
     def _adjust_arguments(self, given: dict[str, Any]) -> dict[str, Any]:
         """Override the settings of a wrapper, and keep it from the app's files."""
         if self.settings is None:
-            self.record.own_settings = {name: str(given[name]) for name in DEFAULTS}
+            self.record.own_settings = _describe_compressors(given)
+        own = given["uplink"]
         given = {**given, **(_PLAIN if self.settings is None else self.settings)}
+        if is_none(given["uplink"], empty=False):
+            given["personal"] = ()  # or the run would warn that this has no effect
+        elif isinstance(own, Uplink) and given["uplink"] is not own:
+            # The uplink of another wrapper also holds that wrapper's patterns.
+            added = Arguments.parse("compare", given, wraps_grid=False)
+            given["exact"] = own.exact + added.exact
+            given["personal"] = own.personal + added.personal
         for name in ("checkpoint", "memory_dir"):
             if parse_path(given[name]):
                 given[name] = self._folder and self._folder / name
@@ -227,6 +239,16 @@ class Pairing(Patches):
         for ledger in self._ledgers:
             self.record.arrays += ledger.arrays()
             self.record.num_rejected += sum(ledger.dropped.values())
+
+
+def _describe_compressors(given: Mapping[str, Any]) -> dict[str, str]:
+    """Return the arguments that select a wrapper's compressors, as text."""
+    texts = {name: str(given[name]) for name in DEFAULTS}
+    uplink = given["uplink"]
+    if isinstance(uplink, Uplink):  # which may have another preset than this wrapper
+        is_same = uplink.is_default and uplink.preset_name == texts["preset"]
+        texts["uplink"] = uplink.auto_text if is_same else str(uplink.codec)
+    return texts
 
 
 def _call_with_new_seed(

@@ -19,11 +19,12 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients import overrides as client_overrides
 from fl_lowrank.compare.grid import PairedGrid
 from fl_lowrank.compare.legacy import run_server
-from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.compare.pairing import DEFAULTS, Pairing
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import answer, create_model
 from tests.support.clock import Clock
+from tests.support.small_runs import app_of, record_of
 
 pytestmark = pytest.mark.ci
 
@@ -69,6 +70,31 @@ def test_waiting_for_a_turn_does_not_use_up_the_timeout(form, answer_slowly):
         [],
         0,
     )
+
+
+@pytest.mark.parametrize("settings", [None, {}, DEFAULTS, {"uplink": "f16()"}])
+def test_only_the_plain_run_shares_personal_arrays(settings, caplog):
+    app = app_of(lambda arrays, _: {k: x + 1 for k, x in arrays.items()}, mods=[])
+    model = record_of(**{name: create_model()[0] for name in ("body", "neck", "head")})
+    other = Compressed(FedAvg(), personal="head")
+    with Pairing(settings, 0) as pairing:
+        strategy = Compressed(FedAvg(1, 0), uplink=other.uplink, personal="neck")
+        result = strategy.start(pairing.connect(app, 2), model, 2)
+    moved = [
+        k
+        for k, x in model.items()
+        if not np.allclose(result.arrays[k].numpy(), x.numpy())
+    ]
+    assert moved == (list(model) if settings is None else ["body"])
+    assert "no effect" not in caplog.text
+
+
+@pytest.mark.parametrize("preset", ["default", "precise"])
+def test_a_reused_uplink_counts_as_the_default_only_if_it_is(preset):
+    uplink = Compressed(FedAvg(), preset=preset).uplink
+    with Pairing(None, 0) as pairing:
+        Compressed(FedAvg(), uplink=uplink)
+    assert (pairing.record.own_settings == DEFAULTS) == (preset == "default")
 
 
 def test_a_client_that_is_too_slow_by_itself_is_late(answer_slowly):

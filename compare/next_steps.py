@@ -17,7 +17,8 @@ from fl_lowrank.strategies.reporting.initial_cost import (
 
 from .effect import Effect
 from .measurements import Measurements
-from .record import RunRecord
+from .pairing import DEFAULTS
+from .record import PLAIN, RunRecord
 
 WIDTH = 88
 #: A lower compression ratio is explained by the costliest arrays.
@@ -27,6 +28,11 @@ USEFUL_RATIO = 1.2
 _NUM_ARRAYS = 4
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
+_SMALL_MODEL = (
+    "The model is small and in float64, so the presets default and precise send at "
+    "least 16 bits per entry. If the features are standardized, float32 or the preset "
+    "compact saves more."
+)
 
 
 def list_next_steps(
@@ -43,7 +49,9 @@ def list_next_steps(
     rows = _select_costly_arrays(run)
     # If only the initial model keeps the ratio low, its own advice says more.
     ratio = _predict_ratio(plain, run) or effects[names[0]].ratio
-    if ratio < _GOOD_RATIO and rows:
+    if run.auto_is_f16 and _has_sixteen_bits(comparison, names[0]):
+        yield textwrap.fill(_SMALL_MODEL, WIDTH)
+    elif ratio < _GOOD_RATIO and rows:
         lines = [
             f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x. Costliest arrays:"
         ]
@@ -63,11 +71,27 @@ def list_next_steps(
 def suggest_untried_setting(comparison: Measurements) -> str:
     """Name settings that are more precise than the compared ones."""
     tried = comparison.settings.values()
-    if {"preset": "precise"} in tried:
-        return 'preset="precise" together with downlink=None in the app'
+    if any(_has_sixteen_bits(comparison, name) for name in comparison.settings):
+        return 'uplink="identity()" together with downlink=None in the app'
+    own = comparison.runs[PLAIN][0].own_settings if comparison.runs else {}
+    if {"preset": "precise"} in tried or own == DEFAULTS | {"preset": "precise"}:
+        return 'uplink="f16()" together with downlink="f16()" in the app'
     if {"preset": "default"} in tried:
         return "--presets precise"
     return "--presets default precise"
+
+
+def _has_sixteen_bits(comparison: Measurements, name: str) -> bool:
+    """Return whether a setting has run with ``f16()`` in both directions."""
+    if not comparison.runs.get(name):
+        return False
+    arguments = DEFAULTS | (
+        comparison.settings[name] or comparison.runs[PLAIN][0].own_settings
+    )
+    specs = {"f16()"}
+    if comparison.runs[name][0].auto_is_f16:
+        specs.add("auto")
+    return arguments["uplink"] in specs and arguments["downlink"] in specs
 
 
 def _list_lines(

@@ -95,6 +95,8 @@ class RunRecord:
         The type and text of an exception after the last round, which spoils no result.
     is_legacy : bool
         Whether the server has a strategy of the legacy API.
+    auto_is_f16 : bool
+        Whether ``"auto"`` has meant ``f16()``, as for a small model in float64.
     """
 
     calls: list[Call] = field(default_factory=list, repr=False)
@@ -116,6 +118,7 @@ class RunRecord:
     caught_exception: str = ""
     is_legacy: bool = False
     late_error: str = ""
+    auto_is_f16: bool = False
 
     @property
     def num_rounds(self) -> int:

@@ -17,8 +17,8 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.compare import Comparison
 from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.next_steps import suggest_untried_setting
-from fl_lowrank.compare.pairing import Pairing
-from fl_lowrank.compare.record import PLAIN
+from fl_lowrank.compare.pairing import DEFAULTS, Pairing
+from fl_lowrank.compare.record import PLAIN, RunRecord
 from fl_lowrank.strategies.ledger import Entry
 from fl_lowrank.strategies.reporting.initial_cost import estimate_initial_cost
 
@@ -92,12 +92,26 @@ def test_a_costly_array_is_listed_once_for_all_federations():
     [
         (["default", "compact"], "--presets precise"),
         (["compact"], "--presets default precise"),
-        (["precise"], 'preset="precise" together with downlink=None in the app'),
+        (["precise"], 'uplink="f16()" together with downlink="f16()" in the app'),
     ],
 )
 def test_the_untried_setting_is_more_precise_than_the_tried_ones(presets, advice):
     comparison = Comparison(2, {name: {"preset": name} for name in presets})
     assert suggest_untried_setting(comparison) == advice
+
+
+@pytest.mark.parametrize(
+    ("own", "advice"),
+    [
+        ({"preset": "precise"}, 'uplink="f16()"'),
+        ({"uplink": "f16()", "downlink": "f16()"}, 'uplink="identity()"'),
+        ({"uplink": "f16()"}, "--presets"),
+    ],
+)
+def test_the_settings_of_the_app_are_not_suggested_again(own, advice):
+    runs = {PLAIN: [RunRecord(own_settings=DEFAULTS | own)], "own": [RunRecord()]}
+    comparison = Comparison(2, {"own": {}}, runs=runs)
+    assert suggest_untried_setting(comparison).startswith(advice)
 
 
 def test_the_precise_preset_is_compared_and_its_line_is_shown():

@@ -91,6 +91,20 @@ class Node:
             return []
         return re.findall(r"SuperNode ID: (\d+)", self.log_path.read_text("utf-8"))
 
+    def count_cpu_seconds(self) -> float:
+        """Return the CPU time of the SuperNode and all processes that it started."""
+        assert self._loop is not None
+        loop = psutil.Process(self._loop.pid)
+        while loop.is_running():
+            # The time of a process that ends meanwhile moves to its parent.
+            with suppress(psutil.NoSuchProcess):
+                times = [x.cpu_times() for x in loop.children(recursive=True)]
+                return sum(
+                    x.user + x.system + x.children_user + x.children_system
+                    for x in times
+                )
+        raise psutil.NoSuchProcess(loop.pid)
+
     def set_breakpoint(self, place: str, *, first_round: int = 0) -> None:
         """Make the client pause at the breakpoint ``place``, from a round on."""
         new = self.records_folder / "breakpoint.new"

@@ -219,6 +219,7 @@ def _read_settings(request: Request) -> UplinkSettings:
         allows_deltas=request.needs_individual_update
         and not (has_share or request.zero_step),
         allows_renaming=not has_share,
+        keeps_short_arrays=request.keeps_short_arrays,
     )
     if request.is_from_older_server:
         return servers.restrict_plans(settings, request)

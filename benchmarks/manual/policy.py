@@ -59,7 +59,7 @@ _MODULES = {
     ),
     "secure sum": (
         "fl_lowrank.legacy.windows",
-        "fl_lowrank.strategies.legacy.secure_ways",
+        "fl_lowrank.strategies.legacy.secure.ways",
     ),
     "bit limit": (f"{_ALLOCATION}.bit_limit",),
     "downlink": (

@@ -17,6 +17,7 @@ from fl_lowrank.defaults import DEFAULT_TIMEOUT, MAX_ABSENCE
 from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.plan.small_arrays import is_tiny
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.requests import EVALUATE, TRAIN, Request
 
@@ -147,6 +148,9 @@ class RequestBuilder:
         )
         masks = " ".join(state.clients.get_entry(client).masks.by_digest)
         request = replace(request, weight=weight, known_masks=masks)
+        if state.uplink.has_sixteen_bits and is_tiny(pending.sent.views):
+            # These arrays may be counts or sums, and rounding them would save nothing.
+            request = replace(request, keeps_short_arrays=True)
         if client.startswith("node-"):
             # Node IDs are random, so a seed from this key would differ between runs.
             key = stream(state.settings.compressor_seed, "", pending.round, 0).key

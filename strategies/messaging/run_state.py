@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from flwr.app import ArrayRecord, Message
 
-from fl_lowrank.defaults import SIXTEEN_BITS
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
@@ -178,7 +177,7 @@ class RunState:
     def _explain_sixteen_bits(self, model: Model) -> None:
         """Give the reason once, in place of a table, if ``auto`` has any effect."""
         has_auto_downlink = self.settings.has_default_downlink
-        if self.uplink.is_default and self.uplink.preset.uplink == SIXTEEN_BITS:
+        if self.uplink.has_sixteen_bits:
             self.advice.expected_low_ratios = "up", "down"
         elif has_auto_downlink and self.downlink.compresses_model(model):
             self.advice.expected_low_ratios = ("down",)

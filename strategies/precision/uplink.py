@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord
 
 from fl_lowrank.compat.presets import upgrade_uplink
 from fl_lowrank.compressors.combinators.then import walk_compressors
-from fl_lowrank.defaults import AUTO, PRESETS, Preset
+from fl_lowrank.defaults import AUTO, PRESETS, SIXTEEN_BITS, Preset
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
@@ -100,6 +100,11 @@ class Uplink:
     def has_shared_step(self) -> bool:
         """Whether the server sets a `Waterfill` quantization step for all clients."""
         return any(codec.searches for codec in self.codecs)
+
+    @property
+    def has_sixteen_bits(self) -> bool:
+        """Whether ``auto`` has selected 16 bits, for a small model in float64."""
+        return self.is_default and self.preset.uplink == SIXTEEN_BITS
 
     @property
     def has_error_target(self) -> bool:

@@ -39,6 +39,7 @@ PROPERTIES = {
     "uplink targets": targets.check_uplink_targets,
     "downlink targets": targets.check_downlink_targets,
     "default downlink": targets.check_default_downlink,
+    "small models": targets.check_small_models,
     "conservation": check_conservation,
     "one mean": check_one_mean,
     "lossless is plain": check_lossless,

@@ -29,6 +29,14 @@ _IN_STEP = {
     "resume_after": [0],
     "num_rounds": [3, 4, 6],
 }
+_FLOAT64 = {
+    "uplink": ["auto"],
+    "downlink": ["auto", True],
+    "preset": ["default", "precise"],
+    "feedback": ["ef", "plain"],
+    "strategy": ["custom", "FedMedian"],
+    "num_rounds": [3, 4],
+}
 _BY_ERROR = [spec for spec, target in TARGETS.items() if target.nmse]
 _BY_SIZE = [spec for spec in TARGETS if spec not in _BY_ERROR]
 _BOUNDED = [*_BY_ERROR, "topk(fraction=0.3)", "f16()"]
@@ -85,6 +93,18 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
         downlink=[True, "auto"],
         feedback=["ef", "plain"],
         num_rounds=[3, 4],
+    ),
+    "16 bits": draw_ordinary_apps(
+        arrays=[(ArraySpec((256, 128), "float64"),)], **_FLOAT64
+    ),
+    "preset in float64": draw_ordinary_apps(
+        arrays=[(ArraySpec((331, 99), "float64"),)], **_FLOAT64
+    ),
+    # A small model in float64, with any other arrays.
+    "few values up": draw_apps(
+        *(ArraySpec((20, 32), "float64"), ArraySpec((5,), "float64")),
+        uplink="auto",
+        downlink=True,
     ),
     "scaled update": draw_clipping_apps(),
     "estimate": draw_apps(  # only this mean reads a sum that has lost a client

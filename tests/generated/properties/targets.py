@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -127,6 +128,33 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
             yield from _check_messages(messages[-1:], "uplink", call)
     if messages:
         yield from _check_messages(messages, "uplink", "whole run", _AVERAGE_SLACK)
+
+
+def check_small_models(record: Record) -> Iterator[str]:
+    """Updates in float64 get 16 bits up to 32,768 entries, and fewer beyond."""
+    app = record.app
+    in_float32 = tuple(replace(spec, dtype="float32") for spec in app.arrays)
+    is_ordinary = replace(app, arrays=in_float32).has_ordinary_weights
+    is_float64 = all(spec.dtype == "float64" for spec in app.arrays)
+    has_auto = app.uplink == "auto" and not app.is_single_round
+    if not (is_ordinary and is_float64 and has_auto) or app.has_share:
+        return
+    size = sum(np.prod(spec.shape) for spec in app.arrays)
+    for turn in list_turns(record):
+        call = turn.call
+        if call.decoded is None:
+            continue
+        if size <= 32_768 and app.preset != "compact":
+            exact = _compute_exact_reply(app, turn)
+            limit = 2.0**-22 * compute_distance(exact, call.sent)
+            require(
+                compute_distance(exact, call.decoded) <= limit, "below 16 bits", call
+            )
+            require(call.bytes_up <= 2.2 * size, "above 16 bits", call)
+            yield "16 bits"
+        else:
+            require(call.bytes_up < 1.5 * size, "the preset is not used", call)
+            yield "preset in float64"
 
 
 def check_downlink_targets(record: Record) -> Iterator[str]:

@@ -166,6 +166,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "follows_absence": st.booleans(),
     "stateless_nmse": NUMBERS,
     "asks_omitted_bits": st.booleans(),
+    "keeps_short_arrays": st.booleans(),
 }
 
 

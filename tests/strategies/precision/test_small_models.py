@@ -85,6 +85,15 @@ def test_only_auto_changes(settings, uplink, downlink):
     assert (outcome.uplinks, outcome.downlink) == ([uplink], downlink)
 
 
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
+def test_the_counts_and_sums_of_a_tiny_model_stay_exact(front_end):
+    totals = [np.array([5001.0]), np.array([9_951_991.0, -15_003.0, 7.0])]
+    zeros = [np.zeros_like(x) for x in totals]
+    outcome = run_front_end(front_end, zeros, step=lambda arrays: totals)
+    assert outcome.uplinks == [F16]
+    np.testing.assert_equal(outcome.received[-1], totals)
+
+
 def test_control_variates_do_not_loosen_the_choice():
     outcome = run_front_end("Compressed", SMALL + [np.zeros_like(x) for x in SMALL])
     assert outcome.run.state.precision.has_variates

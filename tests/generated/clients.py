@@ -18,7 +18,7 @@ from fl_lowrank.clients import (
     CompressionMod,
     ContextHome,
     FileHome,
-    compression,
+    serving,
 )
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
@@ -147,7 +147,7 @@ class Clients:
     @contextmanager
     def watch_state(self, node: Node) -> Iterator[None]:
         """Record a message's model before the step-ahead, and the state after it."""
-        restore_model = compression.restore_model
+        restore_model = serving.restore_model
         restored: Model = {}
 
         def watch_model(home, message, context, request, *arguments):
@@ -170,7 +170,7 @@ class Clients:
 
         self.homes[node].opened.clear()
         num_calls = len(self.record.calls)
-        with mock.patch.object(compression, "restore_model", watch_model):
+        with mock.patch.object(serving, "restore_model", watch_model):
             yield
         for call in self.record.calls[num_calls:]:
             call.restored = call.received | restored

@@ -44,9 +44,18 @@ _is_serving = ContextVar("_is_serving", default=False)
 LEGACY_PARAMETERS = ContextVar[Callable[[], ArrayRecord]]("LEGACY_PARAMETERS")
 _NO_REQUEST_WARNING = (
     "{}: so far the server does not request compression, so models are sent "
-    "uncompressed. If that is not intended, wrap the server's strategy and do not set "
-    "uplink=None: Compressed(FedAvg()) for CompressionMod and CompressedClient, or "
-    "Consensus(...) for ConsensusMod"
+    "uncompressed. Either the server cannot compress for this client, and its log says "
+    "why, or it has uplink=None, or its strategy is not wrapped. In the last case, "
+    "wrap the server's strategy: Compressed(FedAvg()) for CompressionMod and "
+    "CompressedClient, or Consensus(...) for ConsensusMod"
+)
+_SECURE_NEEDS = (
+    ". Under secure aggregation, a client can register only as ClientApp(client_fn, "
+    "mods=[CompressionMod(), secaggplus_mod]), and not with @app.train"
+)
+_SECURE_WITHOUT_MODEL = (
+    "{}: a secure aggregation is not compressed, because the server sends no NumPy "
+    "arrays, with which its request would travel. Let the server send any small array"
 )
 #: A legacy server may let a client train this often before its strategy starts the run.
 _WARM_UP_CALLS = 2
@@ -161,12 +170,23 @@ class RequestMod(ABC):
             for name in record
         )
         trains = message.metadata.message_type.startswith(MessageType.TRAIN)
-        lacks_request = trains and not has_request and _has_weights(message)
-        if lacks_request and not _may_be_warm_up(message, context):
-            # A wrapped server leaves some secure aggregations alone, and warns itself.
-            level = INFO if is_secure_aggregation(message.content) else WARNING
-            log_once(context, level, self._no_request_warning)
+        if trains and not has_request:
+            self._explain_missing_request(message, context)
         return call_next(message, context)
+
+    def _explain_missing_request(self, message: Message, context: Context) -> None:
+        # A wrapped server leaves some secure aggregations alone, and warns itself.
+        is_masked = "fitins.config" in message.content and is_secure_aggregation(
+            message.content
+        )
+        warning = self._no_request_warning
+        if not is_masked:
+            if _has_weights(message) and not _may_be_warm_up(message, context):
+                log_once(context, WARNING, warning)
+        elif not _has_weights(message):
+            log_once(context, INFO, _SECURE_WITHOUT_MODEL.format(type(self).__name__))
+        elif _mark_logged(context, warning):
+            log(INFO, "%s", warning + _SECURE_NEEDS)
 
     @property
     def _no_request_warning(self) -> str:

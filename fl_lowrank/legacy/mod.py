@@ -43,7 +43,7 @@ from .windows import Plan
 #: Flower's status codes: success, and those that reject ``fit`` and ``evaluate``.
 _OK, _FAILED = 0, {"fit": 3, "evaluate": 4}
 #: Modules of Flower's mods that read the model in a legacy message.
-_READS_MODEL = re.compile(r"flwr\.client\.mod\..*(dp_mod|secagg)")
+_READS_MODEL = re.compile(r"flwr\.(compat\.)?client\.mod\..*(dp_mod|secagg)")
 
 
 def serve(
@@ -98,8 +98,11 @@ def _register(
     if (blocker := _find_blocking_mod()) is not None:
         reason = (
             f"{blocker} comes before the compression and cannot read compressed "
-            "models; write ClientApp(client_fn, mods=[CompressionMod(), ...])"
+            "models, so the client takes part uncompressed. Put the compression first, "
+            "which CompressedClient cannot do: write ClientApp(client_fn, "
+            "mods=[CompressionMod(), ...])"
         )
+        log(WARNING, "CompressionMod: %s", reason)
         properties = ConfigRecord({REFUSAL_KEY: reason})
     elif (reply := answer(message, context, app)).has_error():
         properties = ConfigRecord({REFUSAL_KEY: str(reply.error.reason)})

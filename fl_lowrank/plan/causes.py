@@ -72,6 +72,12 @@ class Cause(Enum):
         "would keep the downlink's error",
         "return the shapes that were received, in their order",
     )
+    SECURE_NOT_REGISTERED = (
+        Reason.UNSUPPORTED,
+        "is exchanged with a client that has not registered for secure aggregation",
+        "check that the client responds, and is a ClientApp(client_fn, "
+        "mods=[CompressionMod(), secaggplus_mod])",
+    )
     SECURE_FIRST_SUM = (
         Reason.SECURE,
         "keeps all its masked bits, since no earlier sum shows the size of its updates",

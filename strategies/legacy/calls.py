@@ -8,7 +8,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from logging import WARNING
 from typing import Any, NamedTuple
 
@@ -531,7 +531,10 @@ def _to_reply(call: Call) -> Message:
         content["values"] = values
     is_update = call.has_request and status.code == Code.OK
     if call.masked is not None:
-        content["arrays"] = _as_bytes(Parameters(list(call.masked.tensors), NUMPY))
+        # The masked weight comes first, and is none of the model's arrays.
+        arrays = _as_bytes(Parameters(list(call.masked.tensors), NUMPY)).values()
+        names = chain([""], map(str, count()))
+        content["arrays"] = ArrayRecord(dict(zip(names, arrays, strict=False)))
     elif is_update and returned and returned.tensor_type == STYPE:
         content["arrays"] = wrap_bytes_in_record(b"".join(returned.tensors))
     elif returned is not None:

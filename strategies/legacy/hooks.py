@@ -16,8 +16,6 @@ from logging import WARNING
 from typing import Any
 from weakref import ref
 
-from flwr.serverapp import Grid
-
 from fl_lowrank.flower.internals import ErrorCode, log
 from fl_lowrank.wire.requests import REQUEST_KEY
 
@@ -93,7 +91,8 @@ def _watch_proxy(transport: Transport, proxy: Any) -> list[int]:
     ]
     _hook(transport, proxy, "get_properties", _on_properties)
     grid = getattr(proxy, "grid", None)
-    if isinstance(grid, Grid):
+    # An app's own Grid need not be a subclass, but must be able to hold the hooks.
+    if hasattr(grid, "send_and_receive") and type(grid).__dictoffset__:
         for name, handler in workflows.HANDLERS.items():
             rounds.append(_hook(transport, grid, name, handler))
     return [round_ for round_ in rounds if round_ is not None]

@@ -31,6 +31,21 @@ _NOT_WRAPPED = (
     "mods=[CompressionMod()]). If that line is there, connect the wrapper: a method "
     "of the client that calls start_client must pass CompressedClient(self), not self"
 )
+_NO_MOD = (
+    "the client is not wrapped, so it takes part uncompressed. On the client, write "
+    "ClientApp(client_fn, mods=[CompressionMod(), secaggplus_mod])"
+)
+#: What a ``ClientApp`` of the Message API answers, before any of its mods runs.
+_UNKNOWN_TYPE = "Invalid message type: get_properties"
+_NO_CLIENT_FN = (
+    "its ClientApp has no client_fn, and so cannot answer the registration of a legacy "
+    "strategy. The client takes part uncompressed. Write ClientApp(client_fn, "
+    "mods=[CompressionMod(), ...]), or set registration=False on the server"
+)
+_NO_SECOND_REQUEST = (
+    ', with uplink="identity()" and downlink=True, since such a client cannot answer '
+    "the second request of a secure aggregation either"
+)
 _REGISTERED = "%s: %s clients registered; others do so when they are first sampled"
 _FAILED = (
     "Compressed: client %s: registration failed, so it takes part uncompressed: %s"
@@ -58,6 +73,7 @@ def register_clients(
     """
     run_state = run.state
     registry = run_state.registry
+    is_secure = run_state.advice.is_secure
     present = connected.keys()
     seconds = min(timeout or TIMEOUT_MAX, run.settings.node_timeout, TIMEOUT_MAX)
     with run.lock:
@@ -77,6 +93,9 @@ def register_clients(
             answer = answers.get(node, f"no answer within {seconds:g} s")
             if not asks:
                 registry.assume_registered(node)
+            elif isinstance(answer, str) and _UNKNOWN_TYPE in answer:
+                more = _NO_SECOND_REQUEST if is_secure else ""
+                registry.exclude(node, _NO_CLIENT_FN + more)
             elif isinstance(answer, str):
                 log(WARNING, _FAILED, getattr(proxy, "cid", node), answer)
             elif (registration := parse_registration(answer)) is not None:
@@ -84,7 +103,8 @@ def register_clients(
                 # A proxy is removed as soon as its client disconnects.
                 registry.settle_claims([node], present, alive=present)
             else:
-                registry.exclude(node, str(answer.get(REFUSAL_KEY, _NOT_WRAPPED)))
+                usual = _NO_MOD if is_secure else _NOT_WRAPPED
+                registry.exclude(node, str(answer.get(REFUSAL_KEY, usual)))
             # A client that reconnects may have lost its reference. Before release 0.10
             # it cannot ask for the request again, and would miss the round.
             if not registry.capabilities(node).supports(RESENDS):

@@ -11,8 +11,9 @@ from typing import Any
 from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
-from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Reason
+from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Mode, Reason
 
 from ..incoming.replies import ParsedReply
 from ..ledger import Direction, Ledger, format_size
@@ -118,12 +119,15 @@ class Advice:
         Whether the user has left the setting ``replays`` at its default.
     expected_low_ratios : tuple
         The directions in which a small model gets 16 bits, which needs no table.
+    is_secure : bool
+        Whether the app uses Flower's secure aggregation.
     """
 
     who: str = "Compressed"
     is_legacy: bool = False
     suggests_replays: bool = False
     expected_low_ratios: tuple[Direction, ...] = ()
+    is_secure: bool = False
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
     _explained: set[Direction] = field(default_factory=set)
@@ -293,7 +297,11 @@ class Advice:
         size = cost.total
         if not total > size > max(NOTABLE_SHARE * total, _MIN_BYTES):
             return []
-        lines = list_advised_lines(is_legacy=self.is_legacy, has_mod=not self.is_legacy)
+        lines = list_advised_lines(
+            is_legacy=self.is_legacy,
+            has_mod=not self.is_legacy,
+            is_secure=self.is_secure,
+        )
         self.warn_once(
             _INITIAL_MODEL,
             format_size(size),
@@ -321,7 +329,11 @@ class Advice:
             direction: [r for r in every if r["direction"] == direction]
             for direction in low
         }
-        return {direction: rows for direction, rows in found.items() if rows}
+        return {
+            direction: rows
+            for direction, rows in found.items()
+            if rows and not (self.is_secure and _are_usual_secure_costs(rows))
+        }
 
     def _log_table(
         self, level: int, ledger: Ledger, shown: Mapping[Direction, _Rows]
@@ -335,6 +347,22 @@ class Advice:
             )
             table = format_array_table([row for rows in shown.values() for row in rows])
             log(level, _LOW_RATIO, self.who, ", and ".join(ratios), table)
+
+
+def _are_usual_secure_costs(rows: _Rows) -> bool:
+    """Return whether most bytes are compressed, or belong to a first secure round.
+
+    That round is lossless, so every short run has a low ratio.
+    """
+    compressed = lossless = 0
+    for row in rows:
+        is_first_sum = row["explanation"] == Cause.SECURE_FIRST_SUM.message
+        if row["mode"] == Mode.COMPRESSED:
+            compressed += row["bytes"]
+        elif row["reason"] != Reason.INITIAL and not is_first_sum:
+            lossless += row["bytes"]
+    total = sum(row["bytes"] for row in rows)
+    return bool(lossless <= max(compressed, _WARNING_SHARE * total))
 
 
 def format_array_table(rows: Sequence[Mapping[str, Any]]) -> str:

@@ -31,7 +31,9 @@ class InitialCost(NamedTuple):
         return self.up + self.down
 
 
-def list_advised_lines(*, is_legacy: bool, has_mod: bool) -> list[str]:
+def list_advised_lines(
+    *, is_legacy: bool, has_mod: bool, is_secure: bool = False
+) -> list[str]:
     """Return the code with which the server and the clients build the initial model."""
     server = [
         "from flwr.app import ArrayRecord",
@@ -49,10 +51,11 @@ def list_advised_lines(*, is_legacy: bool, has_mod: bool) -> list[str]:
             "strategy = Compressed(FedAvg(initial_parameters=parameters))",
         ]
     client = [f"client = CompressedClient(client, {_ARGUMENT})"]
-    if has_mod:
+    if has_mod or is_secure:
+        mods = "mod, secaggplus_mod" if is_secure else "mod"
         client = [
             f"mod = CompressionMod({_ARGUMENT})",
-            f"app = ClientApp({'client_fn, ' if is_legacy else ''}mods=[mod])",
+            f"app = ClientApp({'client_fn, ' if is_legacy else ''}mods=[{mods}])",
         ]
     return [
         "# Both ends need the same seed, and a sweep over seeds must vary it.",

@@ -31,6 +31,8 @@ from fl_lowrank.tools.testing import Fault, Faults
 from fl_lowrank.wire.framing import seal
 from tests.support.examples import FOLDER
 from tests.support.legacy_secure import (
+    BOTH_MODS,
+    EXACT,
     NUM_CLIENTS,
     ROUNDING,
     Recording,
@@ -39,24 +41,18 @@ from tests.support.legacy_secure import (
     draw_update,
     federate,
     federate_plainly,
+    is_masked_reply,
     jump_in,
+    list_warnings,
+    on_client,
     take_steps,
 )
 from tests.support.platforms import posix_only
-
-#: The NMSE that Flower's own rounding and float32 cause in an ordinary update.
-EXACT = 1e-4
-BOTH_MODS = CompressionMod(), secaggplus_mod
 
 
 @pytest.fixture(autouse=True)
 def _capture_info(caplog):
     caplog.set_level(logging.INFO, "flwr")
-
-
-def list_warnings(caplog):
-    records = (r for r in caplog.records if r.levelno >= logging.WARNING)
-    return [text for r in records if "Compress" in (text := r.getMessage())]
 
 
 def count_bytes(outcome):
@@ -68,14 +64,6 @@ def assert_same_models(ours, plain):
         np.testing.assert_allclose(
             a, b, rtol=1e-6, atol=len(plain.inner.means) * ROUNDING
         )
-
-
-def on_client(index, mods):
-    return lambda client: mods if client == index else list(BOTH_MODS)
-
-
-def is_masked_reply(reply):
-    return reply.has_content() and "fitres.status" in reply.content
 
 
 def is_second_request(message):
@@ -585,7 +573,10 @@ def test_a_client_takes_part_uncompressed(mods, words, caplog):
     assert ours.measure_error(2, 2.0) < EXACT
     assert ours.list_ways(3)[0] == "window"
     assert ours.measure_error(3, 2.0) < 0.011
-    assert sum(words in warning for warning in list_warnings(caplog)) == 1
+    of_server = [
+        text for text in list_warnings(caplog) if text.startswith("Compressed")
+    ]
+    assert sum(words in warning for warning in of_server) == 1
 
 
 def test_a_client_without_its_reference_trains_once_in_the_same_round(caplog):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,12 +20,29 @@ from flwr.serverapp import ServerApp
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.legacy import masked
+from fl_lowrank.plan.causes import Cause
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 
 NUM_CLIENTS = 3
 #: Flower's own largest rounding error in the mean of these clients, and float32's.
 ROUNDING = 3e-5
+#: The NMSE that Flower's own rounding and float32 cause in an ordinary update.
+EXACT = 1e-4
+BOTH_MODS = CompressionMod(), secaggplus_mod
+
+
+def list_warnings(caplog):
+    records = (r for r in caplog.records if r.levelno >= logging.WARNING)
+    return [text for r in records if "Compress" in (text := r.getMessage())]
+
+
+def on_client(index, mods):
+    return lambda client: mods if client == index else list(BOTH_MODS)
+
+
+def is_masked_reply(reply):
+    return reply.has_content() and "fitres.status" in reply.content
 
 
 def create_model(*more):
@@ -123,6 +141,13 @@ class Outcome:
         names = {None: "packed", plan.ranges.full_width: "full"}
         return [names.get(w, "window") for w in plan.windows or [None] * count]
 
+    def list_causes(self, direction, name):
+        """Return the causes that the ledger shows for an array."""
+        rows = self.strategy.ledger.arrays()
+        own = (r for r in rows if (r["direction"], r["array"]) == (direction, name))
+        texts = {row["explanation"] for row in own}
+        return {cause for cause in Cause if cause.message in texts}
+
     def count_fetched(self, round_):
         return self.strategy.ledger.round(round_)["bytes_up_evaluate"]
 
@@ -133,17 +158,19 @@ def federate(
     *,
     model=None,
     mods=None,
+    app=None,
     inner=None,
     wrap=None,
     workflow=None,
     prepare=lambda grid: None,
     grid_options=None,
+    wrap_grid=lambda grid: grid,
     **settings,
 ):
     """Run a workflow; ``wrap`` replaces `Compressed`, and ``prepare`` gets the grid."""
     inner = inner or Recording(model or create_model())
     strategy = wrap(inner) if wrap else Compressed(inner, seed=0, **settings)
-    app = create_app(work or take_steps(), mods)
+    app = app or create_app(work or take_steps(), mods)
     grid = LoopbackGrid(app, inner.min_available_clients, **grid_options or {})
     plans = {}
 
@@ -156,7 +183,7 @@ def federate(
     prepare(grid)
     context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
     legacy = LegacyContext(context, ServerConfig(num_rounds), strategy)
-    DefaultWorkflow(workflow or SecAggPlusWorkflow(3, 2))(grid, legacy)
+    DefaultWorkflow(workflow or SecAggPlusWorkflow(3, 2))(wrap_grid(grid), legacy)
     return Outcome(inner, strategy, grid, plans)
 
 

@@ -18,14 +18,12 @@ from typing import Any
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.common import FitRes, Parameters
 
-from fl_lowrank.defaults import DEFAULT_DOWNLINK, PRESETS
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.flower.arrays import views_of
 from fl_lowrank.flower.coalescing import estimate_socket_bytes
 from fl_lowrank.flower.internals import log
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
-from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import Mode, Reason
@@ -65,6 +63,11 @@ _OTHER_GRID = (
     "given; pass that Grid on to the workflow's stages"
 )
 _OTHER_FLOWER = "this Flower release has changed its messages; upgrade fl-lowrank"
+_NO_MODEL = (
+    "%s: a secure aggregation is not compressed, because the server sends no NumPy "
+    "arrays, with which its request would travel. To halve the replies, send any small "
+    "array, such as ndarrays_to_parameters([np.zeros(1)])"
+)
 _OLD_CLIENT = (
     "%s: %s takes part in secure aggregation uncompressed, because its release of "
     "fl-lowrank is older than 0.13; upgrade it"
@@ -134,6 +137,7 @@ class SecureAggregation:
         content = message.content
         self.count_keys(content, "down")
         self.calls.counts_plain_dtypes = True
+        self.calls.run.state.advice.is_secure = True
         if self._is_off:
             return
         self.calls.has_logged_settings = True  # they do not describe masked replies
@@ -205,9 +209,10 @@ class SecureAggregation:
             if round_.plan is None:
                 self._plan_round(round_, ins.parameters, model)
             if not model:
+                state.advice.warn_once(_NO_MODEL)
                 return Cause.NO_ARRAYS
             if not state.registry.is_registered(node):
-                return Cause.NOT_REGISTERED
+                return Cause.SECURE_NOT_REGISTERED
             if not state.registry.capabilities(node).supports(WINDOWS):
                 state.advice.warn_once(_OLD_CLIENT, state.registry.client_key(node))
                 return Cause.OLD_CLIENT
@@ -403,12 +408,10 @@ def _configure_downlink(state: RunState, chosen: Mapping[str, ways.Way]) -> None
         return
     server, settings = state.downlink.server, state.settings
     server.planner.exact_causes = {n: w.down for n, w in chosen.items() if w.down}
-    if (
-        settings.auto_downlink
-        and state.uplink.preset.downlink == PRESETS["compact"].downlink
-    ):
-        setting = parse_scheduled(DEFAULT_DOWNLINK)
-        server.requirements = replace(server.requirements, setting=setting)
+    if settings.secure_downlink is not None:
+        state.downlink.replace_setting(
+            settings.secure_downlink, settings.variates_downlink
+        )
 
 
 def _read_ranges(record: Mapping[str, Any]) -> Ranges | None:

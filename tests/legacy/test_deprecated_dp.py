@@ -1,0 +1,72 @@
+"""Flower's deprecated DP wrappers count as wrappers with client-side clipping."""
+
+from __future__ import annotations
+
+import pytest
+from flwr.server import strategy as flower
+from flwr.server.workflow.default_workflows import default_fit_workflow
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.strategies import Compressed
+from tests.support.legacy_secure import (
+    NUM_CLIENTS,
+    federate,
+    list_warnings,
+)
+
+pytestmark = pytest.mark.skipif(
+    not hasattr(flower, "DPFedAvgFixed"), reason="Flower has removed these wrappers"
+)
+UNMASKED = {"mods": [CompressionMod()], "workflow": default_fit_workflow}
+
+
+def wrap_with(**settings):
+    def wrap(inner):
+        private = flower.DPFedAvgFixed(inner, NUM_CLIENTS, 1.0, noise_multiplier=0.0)
+        return Compressed(private, seed=0, **settings)
+
+    return wrap
+
+
+@pytest.mark.parametrize("name", ["DPFedAvgFixed", "DPFedAvgAdaptive"])
+def test_the_defaults_cannot_lengthen_an_update(name):
+    strategy = Compressed(getattr(flower, name)(flower.FedAvg(), 100, 1.0))
+    assert str(strategy.feedback) == "plain"
+    assert str(strategy.uplink.codec) == "*: topk(fraction=0.3)"
+
+
+def test_no_window_follows_the_secure_sum(caplog):
+    ours = federate(num_rounds=2, wrap=wrap_with())
+    assert ours.list_ways(2) == ["full", "full"]
+    assert Cause.SECURE_PRIVATE in ours.list_causes("up", "0")
+    assert not list_warnings(caplog)
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({}, None),
+        ({"feedback": "ef"}, 'feedback="ef"'),
+        ({"feedback": "ef21"}, 'feedback="ef21'),
+        ({"feedback": "efdiana"}, 'feedback="efdiana'),
+        ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, "waterfill"),
+    ],
+)
+def test_an_unsafe_setting_runs_with_one_warning(settings, words, caplog):
+    ours = federate(num_rounds=2, wrap=wrap_with(**settings), **UNMASKED)
+    assert list(ours.inner.means) == [1, 2]
+    warnings = [
+        text for text in list_warnings(caplog) if "client-side clipping" in text
+    ]
+    assert [words in text for text in warnings] == ([True] if words else [])
+
+
+def test_a_checkpoint_with_the_former_default_resumes_with_a_warning(tmp_path, caplog):
+    path = tmp_path / "run"
+    former = wrap_with(feedback="ef", uplink="waterfill(nmse=0.1)", checkpoint=path)
+    federate(num_rounds=1, wrap=former, **UNMASKED)
+    caplog.clear()
+    ours = federate(num_rounds=2, wrap=wrap_with(resume=path), **UNMASKED)
+    assert list(ours.inner.means) == [2]
+    assert 'but feedback="ef" can increase the norm' in caplog.text

@@ -1,0 +1,94 @@
+"""How each kind of array is sent under secure aggregation, in both directions."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fl_lowrank.plan.causes import Cause
+from tests.support.legacy_secure import (
+    EXACT,
+    ROUNDING,
+    Recording,
+    create_model,
+    federate,
+    take_steps,
+)
+
+
+def draw_weights(shape, *, positive=None, zero=None):
+    x = np.random.default_rng(1).normal(0.0, 0.1, shape).astype(np.float32)
+    if positive is not None:
+        x[positive] = 0.05 + abs(x[positive])
+    if zero is not None:
+        x[zero] = 0.0
+    return x
+
+
+def test_only_variances_and_many_zeros_cost_the_window():
+    variances, pruned = Cause.SECURE_VARIANCES, Cause.SECURE_PRUNED
+    kinds = [
+        (draw_weights((11, 784), positive=np.s_[3, 100:300]), None),  # smooth
+        (draw_weights((32, 16, 3, 3), positive=np.s_[5, :8]), None),
+        (draw_weights((100, 24), zero=0), None),  # a padding row
+        (draw_weights((100, 25), zero=np.s_[:6]), pruned),
+        (draw_weights((5000,), positive=np.s_[70:120]), variances),
+        (draw_weights((1, 5000), positive=np.s_[0, 70:120]), variances),
+        (draw_weights((2, 900), positive=1), variances),
+        (draw_weights((900, 2), positive=np.s_[:, 1]), variances),
+        (draw_weights((5, 2, 300), positive=np.s_[:, 1]), variances),
+    ]
+    inner, received = Recording([x for x, _ in kinds]), {}
+
+    def work(arrays, client, round_):
+        received[round_] = arrays
+        trained = take_steps()(arrays, client, round_)
+        return [new * (old != 0.0) for new, old in zip(trained, arrays, strict=True)]
+
+    ours = federate(work, 2, inner=inner)
+    for i, (_, cause) in enumerate(kinds):
+        assert ours.list_ways(2)[i] == ("full" if cause else "window")
+        shown = ours.list_causes("up", str(i)) - {Cause.SECURE_FIRST_SUM}
+        assert shown == ({cause} if cause else set())
+        is_exact = np.array_equal(received[2][i], inner.models[1][i].astype(np.float32))
+        assert is_exact == (cause is variances)
+        assert is_exact == (variances in ours.list_causes("down", str(i)))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("downlink", ["auto", None])
+def test_integers_stay_exact_after_a_resume(downlink, tmp_path):
+    table = np.random.default_rng(0).integers(-25, 25, (64, 64))
+    votes = np.random.default_rng(1).integers(-2, 3, table.shape)
+
+    def work(arrays, client, round_):
+        np.testing.assert_allclose(
+            arrays[2], table + (round_ - 1) * votes, atol=ROUNDING
+        )
+        return [*take_steps()(arrays[:2], client, round_), np.rint(arrays[2]) + votes]
+
+    settings = {"checkpoint": tmp_path / "run", "downlink": downlink}
+    federate(work, 2, model=create_model(table), **settings)
+    path = settings["checkpoint"]
+    ours = federate(work, 4, model=create_model(table), resume=path, **settings)
+    assert ours.list_ways(4) == ["window", "full", "packed"]
+    assert ours.list_causes("up", "2") == {Cause.SECURE_INTEGER}
+    np.testing.assert_allclose(ours.inner.means[4][2], table + 4 * votes, atol=ROUNDING)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("downlink", ["auto", "1: f16(); *: auto"])
+def test_compact_has_the_downlink_of_the_default(downlink):
+    runs = (
+        federate(num_rounds=2, preset=p, downlink=downlink)
+        for p in ("compact", "default")
+    )
+    compact, default = (run.strategy.ledger.round(2)["bytes_down"] for run in runs)
+    assert compact == pytest.approx(default, rel=0.03)
+
+
+def test_a_small_model_in_float64_has_the_full_width():
+    ours = federate(num_rounds=2, model=[np.float64(x) for x in create_model()])
+    assert ours.list_ways(2) == ["full", "full"]
+    assert Cause.SECURE_FLOAT64 in ours.list_causes("up", "0")
+    assert ours.measure_error(2) < EXACT

@@ -47,7 +47,7 @@ def test_no_window_follows_the_secure_sum(caplog):
     ("settings", "words"),
     [
         ({}, None),
-        ({"feedback": "ef"}, 'feedback="ef"'),
+        ({"feedback": "ef"}, 'feedback="ef'),
         ({"feedback": "ef21"}, 'feedback="ef21'),
         ({"feedback": "efdiana"}, 'feedback="efdiana'),
         ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, "waterfill"),
@@ -67,6 +67,8 @@ def test_a_checkpoint_with_the_former_default_resumes_with_a_warning(tmp_path, c
     former = wrap_with(feedback="ef", uplink="waterfill(nmse=0.1)", checkpoint=path)
     federate(num_rounds=1, wrap=former, **UNMASKED)
     caplog.clear()
+    caplog.set_level("INFO", "flwr")
     ours = federate(num_rounds=2, wrap=wrap_with(resume=path), **UNMASKED)
-    assert list(ours.inner.means) == [2]
-    assert 'but feedback="ef" can increase the norm' in caplog.text
+    assert list(ours.inner.means) == [1, 2]
+    assert "rounds 1 to 1 are skipped" in caplog.text
+    assert 'client-side clipping, but feedback="ef' in caplog.text

@@ -60,6 +60,7 @@ def test_a_grid_that_forwards_its_attributes_is_compressed(caplog):
 def test_a_short_run_ends_with_a_table_only_if_arrays_lack_windows(is_healthy, caplog):
     model = [x if is_healthy else x + 1.0 for x in create_model()]
     ours = federate(num_rounds=2, model=model)
+    caplog.clear()  # earlier runs log their summaries when they are collected
     ours.strategy._current_run.state.log_summary()
     assert ("ratio is only" in caplog.text) != is_healthy
     if is_healthy:

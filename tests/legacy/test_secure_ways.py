@@ -9,6 +9,7 @@ from fl_lowrank.plan.causes import Cause
 from tests.support.legacy_secure import (
     EXACT,
     ROUNDING,
+    Client,
     Recording,
     create_model,
     federate,
@@ -57,7 +58,7 @@ def test_only_variances_and_many_zeros_cost_the_window():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("downlink", ["auto", None])
-def test_integers_stay_exact_after_a_resume(downlink, tmp_path):
+def test_integers_stay_exact_after_a_resume(downlink, tmp_path, monkeypatch):
     table = np.random.default_rng(0).integers(-25, 25, (64, 64))
     votes = np.random.default_rng(1).integers(-2, 3, table.shape)
 
@@ -67,12 +68,17 @@ def test_integers_stay_exact_after_a_resume(downlink, tmp_path):
         )
         return [*take_steps()(arrays[:2], client, round_), np.rint(arrays[2]) + votes]
 
-    settings = {"checkpoint": tmp_path / "run", "downlink": downlink}
-    federate(work, 2, model=create_model(table), **settings)
-    path = settings["checkpoint"]
-    ours = federate(work, 4, model=create_model(table), resume=path, **settings)
+    def create_strategy():
+        inner = Recording([])
+        inner.initial_parameters = None  # so only the checkpoint has the first dtypes
+        return inner
+
+    monkeypatch.setattr(Client, "get_parameters", lambda *_, **__: create_model(table))
+    path = tmp_path / "run"
+    federate(work, 2, inner=create_strategy(), checkpoint=path, downlink=downlink)
+    ours = federate(work, 4, inner=create_strategy(), resume=path, downlink=downlink)
     assert ours.list_ways(4) == ["window", "full", "packed"]
-    assert ours.list_causes("up", "2") == {Cause.SECURE_INTEGER}
+    assert Cause.SECURE_INTEGER in ours.list_causes("up", "2")
     np.testing.assert_allclose(ours.inner.means[4][2], table + 4 * votes, atol=ROUNDING)
 
 

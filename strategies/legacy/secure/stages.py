@@ -55,7 +55,7 @@ _WHEN_TO_PACK = (
 _WIDTHS = {
     ways.Width.PACKED: "their masked integers packed, so the result is Flower's",
     ways.Width.FULL: "their masked updates at full width",
-    ways.Width.WINDOW: "a window of the bits of their masked updates",
+    ways.Width.WINDOW: "a window of the masked bits of trained weights",
 }
 _UNTOUCHED = "%s: secure aggregation continues without compression, because %s"
 _OTHER_GRID = (
@@ -182,8 +182,11 @@ class SecureAggregation:
             self.calls.run.state.advice.warn_once(_UNTOUCHED, reason)
 
     def plan_downlink(self, ins: Any) -> None:
-        """Prepare the downlink for a model, if the run has had a secure sum."""
-        if self.calls.run.state.secure.rounding is not None:
+        """Prepare the downlink for a model, if the run uses secure aggregation."""
+        state = self.calls.run.state
+        # A resumed run evaluates its model before it sends the first secure message.
+        is_secure = state.advice.is_secure or state.secure.rounding is not None
+        if is_secure and state.downlink.compresses:
             self._choose_ways(getattr(ins, "parameters", None))
 
     def _choose_ways(self, parameters: Any) -> list[ways.Way]:

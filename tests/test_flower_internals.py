@@ -153,7 +153,7 @@ for key in sys.argv[1:]:
     ours = ("fl_lowrank.flower", "fl_lowrank.tools.testing", "clients", "strategies")
     for name in [name for name in sys.modules if name.startswith(ours)]:
         del sys.modules[name]
-    from clients import CompressionMod
+    from clients import CompressedClient, CompressionMod, serving
     from strategies import Compressed, CompressedGrid, FedBuff
     try:
         importlib.import_module("fl_lowrank.tools.testing")

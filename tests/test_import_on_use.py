@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import os
 import pickle
 import subprocess
@@ -10,17 +9,8 @@ import sys
 from pathlib import Path
 from typing import get_type_hints
 
-import numpy as np
 import pytest
 import torch
-from flwr.app import Context, RecordDict
-from flwr.client import NumPyClient
-from flwr.client.mod import secaggplus_mod
-from flwr.clientapp import ClientApp
-from flwr.common import ndarrays_to_parameters
-from flwr.server import LegacyContext, ServerConfig
-from flwr.server import strategy as legacy
-from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank as fll
@@ -28,37 +18,11 @@ from fl_lowrank import clients
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.serving import build_loader
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.runner import local_ray
 from tests.support import bare_client
+from tests.support.imported_modules import WEIGHTS, list_imports, make_recording_grid
 from tests.support.small_runs import record_of
 from tests.support.sources import ROOT
-
-WEIGHTS = np.random.default_rng(0).standard_normal((100, 100), np.float32)
-_PROGRAM = """
-import pickle, sys
-given = pickle.load(sys.stdin.buffer)
-{code}
-print("MODULES", *sys.modules)
-"""
-
-
-def list_imports(code: str, given: object = None, **options) -> set[str]:
-    """Run code in a new process, with the variable ``given``; return its modules."""
-    command = [sys.executable, "-c", _PROGRAM.format(code=code)]
-    data = pickle.dumps(given)
-    output = subprocess.check_output(command, input=data, cwd=ROOT, **options)
-    return set(output.decode().rpartition("MODULES")[2].split())
-
-
-def make_recording_grid(app: ClientApp, calls: list) -> LoopbackGrid:
-    """Return a grid that adds each message and its Context to ``calls``."""
-
-    def record(message, context):
-        calls.append(copy.deepcopy((message, context)))
-        return app(message, context)
-
-    return LoopbackGrid(record, 4, raise_errors=True)
 
 
 def record_last_round(strategy) -> list:
@@ -112,33 +76,6 @@ for mod in (
 """
     call, *_ = record_last_round(FedAvg(fraction_evaluate=0.0))
     assert "torch" not in list_imports(code, call)
-
-
-def test_secure_stages_without_a_model_import_no_pytorch() -> None:
-    class Client(NumPyClient):
-        def fit(self, parameters, config):
-            return [0.99 * x for x in parameters], 100, {}
-
-    mods, calls = [CompressionMod(), secaggplus_mod], []
-    app = ClientApp(lambda context: Client().to_client(), mods=mods)
-    grid = make_recording_grid(app, calls)
-    initial = ndarrays_to_parameters([WEIGHTS])
-    strategy = Compressed(
-        legacy.FedAvg(fraction_evaluate=0, initial_parameters=initial)
-    )
-    context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
-    workflow = DefaultWorkflow(SecAggPlusWorkflow(3, 2))
-    workflow(grid, LegacyContext(context, ServerConfig(2), strategy))
-    stages = {x[0].content.get("secaggplus_configs", {}).get("stage"): x for x in calls}
-    code = """
-from flwr.client.mod import secaggplus_mod
-from fl_lowrank.clients import CompressionMod
-from tests.support.bare_client import answer
-
-for stage in "setup", "share_keys", "unmask":
-    assert answer(given[stage], CompressionMod(), secaggplus_mod)["secaggplus_configs"]
-"""
-    assert "torch" not in list_imports(code, stages)
 
 
 @pytest.mark.ci

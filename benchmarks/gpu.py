@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import platform
 import subprocess
 import sys
@@ -32,7 +31,7 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from simulations.devices import NO_GPU, VISIBLE_GPUS, describe_device
+from simulations.devices import NO_GPU, describe_device, set_visible_gpus
 from simulations.errors import SimulationError
 from simulations.models import build_model
 from simulations.results import RunFolder
@@ -102,7 +101,7 @@ def check_devices() -> str:
     placement = place_clients("auto")
     if not placement.num_gpus:
         raise StepError(placement.note.partition(": ")[2] or NO_GPU)
-    os.environ[VISIBLE_GPUS] = ",".join(placement.names or ())
+    set_visible_gpus(placement.names or ())
     lines = [placement.note.rstrip(".")] if placement.note else []
     for index in range(placement.num_gpus):
         free, total = torch.cuda.mem_get_info(index)

@@ -1,0 +1,86 @@
+"""The tutorial notebook runs, and its outputs show what its text claims."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import os
+import re
+
+import nbformat
+import pytest
+from nbclient import NotebookClient
+
+from tests.support.sources import ROOT
+
+PATH = ROOT / "examples" / "tutorial.ipynb"
+FAMILIES = "low rank", "sparse dithering", "importance"
+RUN = re.compile(r"(.+): accuracy (.+)%, (.+) MB up, (.+) MB down")
+
+
+@pytest.fixture
+def notebook():
+    return nbformat.read(PATH, as_version=4)
+
+
+def list_cells(notebook, kind):
+    return [cell for cell in notebook.cells if cell.cell_type == kind]
+
+
+def check_outputs(notebook):
+    """Check each claim of the text, and that nothing warns or shows a path."""
+    outputs = [x for cell in list_cells(notebook, "code") for x in cell.outputs]
+    assert sum("image/png" in x.get("data", {}) for x in outputs) == 3
+    assert not [x.text for x in outputs if x.get("name") == "stderr"]
+    text = "".join(x.get("text", "") for x in outputs)
+    assert not re.search(r"[/\\]", text)
+
+    runs = RUN.findall(text)
+    accuracy, up, down = ({run[0]: float(run[i]) for run in runs} for i in (1, 2, 3))
+    lost = {name: accuracy["plain Flower"] - accuracy[name] for name in accuracy}
+    total = {name: up[name] + down[name] for name in up}
+    assert abs(lost["default"]) < 1
+    assert total["default"] < total["plain Flower"] / 20
+    for name in FAMILIES:
+        assert abs(lost[name]) < 2
+        assert up[name] < up["plain Flower"] / 10
+        assert total[name] < total["plain Flower"] / 15  # one of its rounds
+    feedback, no_feedback = (f"top-k {x} error feedback" for x in ("with", "without"))
+    assert up[feedback] == pytest.approx(up[no_feedback], rel=0.15)
+    assert 0 < lost[feedback] < lost[no_feedback]
+
+
+def test_the_stored_outputs_are_small_and_from_one_run(notebook):
+    nbformat.validate(notebook)
+    assert PATH.stat().st_size < 300_000
+    counts = [cell.execution_count for cell in list_cells(notebook, "code")]
+    assert counts == list(range(1, len(counts) + 1))
+    check_outputs(notebook)
+
+
+def test_the_notebook_imports_only_exported_names(notebook):
+    code = "\n".join(cell.source for cell in list_cells(notebook, "code"))
+    imported = [
+        (node.module, alias.name)
+        for node in ast.walk(ast.parse(code))
+        if isinstance(node, ast.ImportFrom) and node.module.startswith("fl_lowrank")
+        for alias in node.names
+    ]
+    assert imported
+    for module, name in imported:
+        assert name in importlib.import_module(module).__all__
+
+
+def test_the_linked_pages_exist(notebook):
+    text = "\n".join(cell.source for cell in list_cells(notebook, "markdown"))
+    links = re.findall(r"\]\(([^)#]+)", text)
+    assert links
+    assert not [link for link in links if not (PATH.parent / link).is_file()]
+
+
+@pytest.mark.slow(minutes=1)
+@pytest.mark.timeout(900)
+def test_the_notebook_runs(notebook, tmp_path):
+    environment = os.environ | {"IPYTHONDIR": str(tmp_path)}
+    environment.pop("MPLBACKEND", None)
+    check_outputs(NotebookClient(notebook).execute(cwd=tmp_path, env=environment))

@@ -28,6 +28,10 @@ _FEDERATIONS = {
     "shakespeare": fleet_tasks.TASKS["shakespeare"],
 }
 TASKS = "regression", *_FEDERATIONS
+#: The tasks that the default harms.
+SENSITIVE_TASKS = "regression", *sensitive_tasks.TASKS
+#: The sections of the manual that show the other tasks with the default.
+_SECTIONS = {"segmentation": "accuracy-and-traffic", "shakespeare": "large-fleets"}
 #: The tasks that are scored by a loss; the others are scored in points.
 LOSS_TASKS = "regression", "codebook"
 #: The preset's goal: how much worse than the control it may be, and its total ratio.
@@ -81,20 +85,22 @@ def meets_goal(results: Results, task: str) -> bool:
 
 def _format_row(results: Results, task: str) -> list[str]:
     is_loss = task in LOSS_TASKS
-    score = results.average("score", task=task, method="plain")
-    return [
-        f"`{task}`",
-        f"loss {score:#.3g}" if is_loss else f"{score:.1f}%",
-        *(
-            format_mean(list_gaps(results, task, method), "+.2f")
-            + ("%" if is_loss else " pp")
-            for method in ("control", "default", "precise")
-        ),
-        *(
-            f"{compute_ratio(results, task, method):.1f}{TIMES}"
-            for method in ("default", "precise")
-        ),
-    ]
+
+    def format_gap(method: str) -> str:
+        unit = "%" if is_loss else " pp"
+        return format_mean(list_gaps(results, task, method), "+.2f") + unit
+
+    def format_ratio(method: str) -> str:
+        return f"{compute_ratio(results, task, method):.1f}{TIMES}"
+
+    if task in SENSITIVE_TASKS:
+        score = results.average("score", task=task, method="plain")
+        plain = f"loss {score:#.3g}" if is_loss else f"{score:.1f}%"
+        default_gap, default_ratio = format_gap("default"), format_ratio("default")
+    else:
+        plain = default_gap = default_ratio = f"[above](#{_SECTIONS[task]})"
+    gaps = format_gap("control"), default_gap, format_gap("precise")
+    return [f"`{task}`", plain, *gaps, default_ratio, format_ratio("precise")]
 
 
 def tabulate(results: Results) -> str:
@@ -105,11 +111,11 @@ def tabulate(results: Results) -> str:
         (_format_row(results, task) for task in TASKS),
     )
     missed = ", ".join(f"`{task}`" for task in TASKS if not meets_goal(results, task))
-    outcome = f"misses that goal on {missed}" if missed else "meets that goal on each"
+    scope = f"Except on {missed}" if missed else "On each task"
     return (
-        f"{table}\nThe preset should cost at most {_MAX_POINTS} pp or "
-        f"{_MAX_LOSS_PERCENT}% of loss more than the control, at {_MIN_RATIO:g}{TIMES} "
-        f"or more. It {outcome}.\n"
+        f"{table}\n{scope}, `precise` is within {_MAX_POINTS} pp or "
+        f"{_MAX_LOSS_PERCENT}% of the noise control, at a total ratio of at least "
+        f"{_MIN_RATIO:g}{TIMES}.\n"
     )
 
 
@@ -119,6 +125,7 @@ PRECISE = Benchmark(
         {"task": task, "method": method, "seed": seed}
         for task in TASKS
         for method in METHODS
+        if task in SENSITIVE_TASKS or method != "default"
         for seed in SEEDS
     ],
     tabulate,

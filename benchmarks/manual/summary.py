@@ -87,13 +87,14 @@ def _describe_short_runs(runs: Results) -> list[str]:
     )
 
 
-def _describe_precise(runs: Results) -> list[str]:
-    gaps = {task: precise.list_gaps(runs, task, "precise") for task in precise.TASKS}
+def _describe_sensitive(runs: Results, title: str, method: str) -> list[str]:
+    tasks = precise.SENSITIVE_TASKS
+    gaps = {task: precise.list_gaps(runs, task, method) for task in tasks}
     points = [x for task, x in gaps.items() if task not in precise.LOSS_TASKS]
     losses = [fmean(gaps[task]) for task in precise.LOSS_TASKS]
     return _format_row(
-        _link("Sensitive apps", "the-precise-preset") + ' with `preset="precise"`',
-        [precise.compute_ratio(runs, task, "precise") for task in precise.TASKS],
+        title,
+        [precise.compute_ratio(runs, task, method) for task in tasks],
         f"{_format_points(points)}; loss up to {max(losses):+.1f}%",
     )
 
@@ -126,7 +127,14 @@ def summarize_results(results: Mapping[str, Results]) -> str:
             ),
             _describe_large_fleets(results["cross-device"]),
             _describe_short_runs(results["short-runs"]),
-            _describe_precise(results["precise"]),
+            _describe_sensitive(
+                results["precise"],
+                _link("Sensitive apps", "the-precise-preset"),
+                "default",
+            ),
+            _describe_sensitive(
+                results["precise"], 'The same, with `preset="precise"`', "precise"
+            ),
             _describe_secure(results["secure"]),
         ],
     )

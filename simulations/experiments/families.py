@@ -10,6 +10,8 @@ from __future__ import annotations
 
 from .experiment import Experiment
 
+_IMPORTANCE = "md_weighted_greedy(fraction=0.15, limit=1.0, steps=2) >> natural()"
+
 FAMILIES = Experiment(
     description="low-rank, sparse dithering and importance, on 100 non-IID clients",
     num_clients=100,
@@ -28,6 +30,6 @@ FAMILIES = Experiment(
         "default": {},
         "low-rank": {"uplink": "powersgd(rank=23) >> ecsq(nmse=0.01)"},
         "sparse dithering": {"uplink": "sparse_dithering(nu=0.99)"},
-        "importance": {"uplink": "md_weighted_greedy(fraction=0.15) >> natural()"},
+        "importance": {"uplink": _IMPORTANCE},
     },
 )

@@ -80,11 +80,11 @@ def measure_ratios(app, strategy):
 
 def read_lowest_ratio(row):
     """Return the lowest total ratio in a row of the README's results."""
-    return float(re.search(rf"\[{row}\].*?\*\*(\d+)", README)[1])
+    return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", README)[1])
 
 
 def test_the_readme_is_short():
-    assert len(README.split()) < 850
+    assert len(README.split()) < 900
 
 
 @pytest.mark.ci
@@ -105,6 +105,6 @@ def test_each_printed_setting_saves_what_the_readme_claims():
             app = ClientApp(mods=[CompressionMod(gradient=gradient)])
         found.append(measure_ratios(app, eval(code, names)))
     (_, precise), (_, compact), *families = found
-    assert read_lowest_ratio("Sensitive apps") <= precise < default < compact
+    assert read_lowest_ratio('preset="precise"') <= precise < default < compact
     assert len(families) == 3
     assert all(uplink > 10 for uplink, _ in families)

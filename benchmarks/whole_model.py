@@ -95,7 +95,7 @@ def _in_new_process(function: Callable[..., _T], *arguments: object) -> _T:
     """Call a function in a process that has only imported the library."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(
-        ["fl_lowrank.clients", "fl_lowrank.strategies", "fl_lowrank.tools.testing"]
+        [f"fl_lowrank.{x}" for x in ("clients.serving", "strategies", "tools.testing")]
     )
     with ProcessPoolExecutor(1, context) as pool:
         return pool.submit(function, *arguments).result()

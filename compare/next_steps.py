@@ -170,7 +170,10 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
         WIDTH,
     )
     is_legacy = run.is_legacy or cost.up > 0
-    for line in list_advised_lines(is_legacy=is_legacy, has_mod=run.has_client_app):
+    is_secure = any(row["reason"] == "secure" for row in run.arrays)
+    for line in list_advised_lines(
+        is_legacy=is_legacy, has_mod=run.has_client_app, is_secure=is_secure
+    ):
         yield f"  {line}"
 
 

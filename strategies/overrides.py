@@ -31,6 +31,9 @@ class ServerOverrides:
     wrap_legacy_method : callable
         Takes a wrapper of the legacy API, the name ``configure_fit`` or ``evaluate``,
         and that method. Returns the function to call instead.
+    on_auto_change : callable
+        Gets True when ``"auto"`` begins to mean ``f16()`` in a run, and False when the
+        run returns to its preset.
     """
 
     clock: Callable[[], float] = lambda: time.time()
@@ -41,6 +44,7 @@ class ServerOverrides:
     wrap_legacy_method: Callable[
         [object, str, Callable[..., Any]], Callable[..., Any]
     ] = lambda wrapper, name, method: method
+    on_auto_change: Callable[[bool], None] = lambda is_f16: None
 
 
 #: Not a context variable, since Flower and the app start threads of their own.

@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from unittest.mock import patch
 
+import flwr.server.strategy as legacy_strategies
 import numpy as np
 from flwr.app import ArrayRecord
-from flwr.client import NumPyClient
-from flwr.common import ndarrays_to_parameters
-from flwr.server import strategy as legacy_strategies
 from flwr.serverapp import strategy as strategies
 
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
@@ -52,7 +50,7 @@ class Outcome:
 
 def _create_strategy(front_end, name, initial):
     if front_end == "legacy":
-        parameters = ndarrays_to_parameters(initial)
+        parameters = legacy_runs.ndarrays_to_parameters(initial)
         create = getattr(legacy_strategies, name)
         return create(initial_parameters=parameters, fraction_evaluate=0.0)
     if front_end == "FedBuff":
@@ -83,7 +81,7 @@ def run_front_end(
         outcome.received.append([x.copy() for x in arrays])
         return step(arrays)
 
-    class Client(NumPyClient):
+    class Client(legacy_runs.Quadratic):
         def fit(self, parameters, config):
             return train(parameters), 1, {}
 
@@ -100,7 +98,7 @@ def run_front_end(
         setattr(wrapper, name, value)
     with patch.object(Request, "pack", record_request):
         if front_end == "legacy":
-            clients = legacy_runs.wrapped(lambda index: Client(), 2)
+            clients = legacy_runs.wrapped(Client, 2)
             outcome.final, _ = legacy_runs.train(server, clients, num_rounds)
         else:
             result = server.start(grid, ArrayRecord(initial), num_rounds)

@@ -21,6 +21,7 @@ from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import REQUEST_KEY
 
+from .. import overrides
 from ..incoming.clipping import ClippingBound
 from ..incoming.matching import RequestState
 from ..ledger import Direction, Ledger, MessageContext
@@ -173,6 +174,7 @@ class RunState:
         self.uplink = self.uplink.with_preset(chosen.uplink.preset)
         if chosen.downlink is not None:
             self.downlink.replace_setting(chosen.downlink, chosen.variates_downlink)
+        overrides.active.on_auto_change(chosen.is_small_float64)
 
     def _explain_sixteen_bits(self, model: Model) -> None:
         """Give the reason once, in place of a table, if ``auto`` has any effect."""

@@ -114,6 +114,24 @@ def test_the_settings_of_the_app_are_not_suggested_again(own, advice):
     assert suggest_untried_setting(comparison).startswith(advice)
 
 
+@pytest.mark.parametrize(
+    ("dtype", "preset", "advice"),
+    [
+        ("float64", "default", 'uplink="identity()"'),
+        ("float64", "precise", 'uplink="identity()"'),
+        ("float64", "compact", "--presets default"),
+        ("float32", "default", "--presets precise"),
+    ],
+)
+def test_the_advice_knows_that_a_small_model_has_16_bits(
+    dtype, preset, advice, monkeypatch
+):
+    monkeypatch.setitem(globals(), "START", [START[0][:20].astype(dtype)])
+    comparison = compare(on_server=True, on_clients=True, preset=preset)
+    assert suggest_untried_setting(comparison).startswith(advice)
+    assert ("small and in float64" in str(comparison)) == ("identity" in advice)
+
+
 def test_the_precise_preset_is_compared_and_its_line_is_shown():
     comparison = compare(on_server=True, on_clients=True, preset="precise")
     default = compare(on_server=True, on_clients=True, preset="default")

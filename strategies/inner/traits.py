@@ -36,14 +36,14 @@ LINEAR = tuple(
     for cls in (FedAvg, FedAvgM, FedAdam, FedYogi, FedAdagrad, DiLoCo)
 )
 
-#: The base class of `DPFedAvgAdaptive` too; by name, since Flower will remove both.
-_DEPRECATED_CLIPPING = "DPFedAvgFixed"
+#: Flower's deprecated classes, by name since it will remove them, and what each counts
+#: as. ``DPFedAvgAdaptive`` is a subclass of this one.
+_SUCCESSORS = {"DPFedAvgFixed": DifferentialPrivacyClientSideFixedClipping}
 
 #: Differential privacy wrappers whose noise assumes that clients clip their updates.
 CLIPPED_BY_CLIENTS = (
     DifferentialPrivacyClientSideAdaptiveClipping,
     DifferentialPrivacyClientSideFixedClipping,
-    _DEPRECATED_CLIPPING,
 )
 
 #: Differential privacy wrappers that clip each update on the server.
@@ -199,8 +199,8 @@ def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) ->
         If a decoded update could have a larger norm than the clipped one: error
         feedback adds the residual, and some compressors increase the norm.
     """
-    current = (kind for kind in CLIPPED_BY_CLIENTS if kind != _DEPRECATED_CLIPPING)
-    if not is_or_wraps(strategy, current):
+    names = _list_flower_classes(strategy)
+    if not any(kind.__name__ in names for kind in CLIPPED_BY_CLIENTS):
         return
     if (unsafe := describe_unsafe_settings(feedback, [codec])) is not None:
         name = type(strategy).__name__
@@ -313,15 +313,21 @@ def uses_default_metric_aggregation(strategy: Strategy) -> bool:
     return getattr(function, "__module__", "").startswith("flwr.")
 
 
-def is_or_wraps(strategy: object, kinds: Iterable[type | str]) -> bool:
-    """Return whether a strategy, or one that it wraps, has one of Flower's classes."""
-    # The names are the same in both of Flower's APIs.
-    names = {kind if isinstance(kind, str) else kind.__name__ for kind in kinds}
-    return any(
-        cls.__name__ in names and cls.__module__.startswith("flwr.")
+def is_or_wraps(strategy: object, kinds: tuple[type, ...]) -> bool:
+    """Return whether a strategy, or one that it wraps, counts as a class of Flower."""
+    names = _list_flower_classes(strategy)
+    names |= {new.__name__ for old, new in _SUCCESSORS.items() if old in names}
+    return any(kind.__name__ in names for kind in kinds)
+
+
+def _list_flower_classes(strategy: object) -> set[str]:
+    """Name Flower's classes in all layers; the names are the same in both APIs."""
+    return {
+        cls.__name__
         for layer in unwrap_strategies(strategy)
         for cls in type(layer).__mro__
-    )
+        if cls.__module__.startswith("flwr.")
+    }
 
 
 def unwrap_strategies(strategy: object) -> Iterator[object]:

@@ -45,9 +45,11 @@ slow: flowers
 gpu: $(READY)
 	$(BIN)/python -m benchmarks.gpu $(ARGS)
 
-# Generated federations, for as long as asked: ARGS="--minutes 30" or ARGS="--count 5000".
+# Generated federations without and with secure aggregation, each for as long as asked:
+# ARGS="--minutes 30" or ARGS="--count 5000".
 soak: $(READY)
-	$(BIN)/python -m tests.generated $(ARGS)
+	$(BIN)/python -m tests.generated $(ARGS); first=$$?; \
+	$(BIN)/python -m tests.generated.secure $(ARGS) && exit $$first
 
 flowers: $(FLOWERS)
 

@@ -1,0 +1,40 @@
+"""Every mean is right in seeded samples of secure federations."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.generated.secure.app import THEMES, draw_app
+from tests.generated.secure.oracle import check_app
+
+pytestmark = pytest.mark.ci
+
+_INEXACT = {"mean within a window's error", "inexact mean with a warning"}
+#: A check that the sample of each theme must reach.
+_CHECKS = {
+    "ordinary": "ordinary app",
+    "computed arrays": "array received exactly",
+    "gradients": "mean within Flower's rounding",
+    "missed second request": "old model kept",
+    "anything": "halted by Flower",
+}
+
+
+def check_theme(theme: str, count: int, *, compresses: bool = True) -> Counter[str]:
+    apps = (draw_app(f"{theme}/{number}", theme) for number in range(count))
+    return sum((check_app(app, compresses=compresses) for app in apps), Counter())
+
+
+@pytest.mark.parametrize("theme", THEMES)
+def test_each_mean_is_within_its_error_or_warns(theme: str) -> None:
+    checks = check_theme(theme, 12 if theme == "anything" else 5)
+    assert checks[_CHECKS[theme]]
+    assert checks["mean within a window's error"]
+
+
+def test_the_oracle_agrees_with_plain_flower() -> None:
+    checks = check_theme("anything", 6, compresses=False)
+    assert checks["mean within Flower's rounding"]
+    assert not checks.keys() & _INEXACT

@@ -140,11 +140,11 @@ class SecureAggregation:
         self.calls.run.state.advice.is_secure = True
         if self._is_off:
             return
+        ways.check_settings(self.calls.run.settings)
         self.calls.has_logged_settings = True  # they do not describe masked replies
         record = masked.get_stage_record(content)
         stage = record.get("stage")
         if stage == _SETUP:
-            ways.check_settings(self.calls.run.settings)
             ranges = _read_ranges(record)
             self._round = None if ranges is None else SecureRound(ranges)
         if not can_restore:

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import argparse
 import gc
-import math
 import os
-import secrets
 import sys
 import time
-import traceback
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from unittest import mock
 
 import torch
@@ -23,7 +18,6 @@ from hypothesis.strategies import SearchStrategy
 from tests.generated.app import App
 from tests.generated.checking import Tally, check_app
 from tests.generated.drawing import draw_apps, draw_ordinary_apps
-from tests.generated.properties.compare import Violation
 from tests.generated.rules import (
     APPS_BY_CHECK,
     APPS_BY_RULE,
@@ -33,19 +27,10 @@ from tests.generated.rules import (
     LARGE_FLEET_CHOICES,
 )
 from tests.generated.sampling import check_sample
+from tests.generated.soaking import classify_failure, parse_arguments
 
 _BATCH_SIZE = 20
 _BATCH_SIZE_OF_LONG_APPS = 3
-
-
-def _parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="make soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, help="10 unless --count is given")
-    parser.add_argument("--count", type=int, help="the number of federations")
-    parser.add_argument("--seed", default=secrets.token_hex(3), help="default: random")
-    parser.add_argument("--no-shrink", action="store_true", help="saves minutes")
-    parser.add_argument("--exitfirst", action="store_true", help="end at a failure")
-    return parser.parse_args()
 
 
 def _list_batches() -> Iterator[tuple[SearchStrategy[App], int]]:
@@ -57,13 +42,6 @@ def _list_batches() -> Iterator[tuple[SearchStrategy[App], int]]:
         for apps in samples.values():
             yield draw_apps(), _BATCH_SIZE
             yield apps, _BATCH_SIZE
-
-
-def _classify_failure(error: Exception) -> str:
-    if isinstance(error, Violation):
-        return error.kind
-    frame = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__} at {Path(frame.filename).name}:{frame.lineno}"
 
 
 class Soak:
@@ -84,7 +62,7 @@ class Soak:
         try:
             check_app(app, self.tally)
         except Exception as error:
-            self.failures[_classify_failure(error)].append(app)
+            self.failures[classify_failure(error)].append(app)
             print(f"{type(error).__name__}: {error}\n    {app!r}", flush=True)
 
     def _shrink_failure(
@@ -97,7 +75,7 @@ class Soak:
             try:
                 check_app(app)
             except Exception as error:
-                if _classify_failure(error) == kind:
+                if classify_failure(error) == kind:
                     failing.append(app)
                     raise
 
@@ -116,9 +94,8 @@ class Soak:
 
 
 def main() -> int:
-    arguments = _parse_arguments()
-    minutes = arguments.minutes or (math.inf if arguments.count else 10.0)
-    end, wanted = time.monotonic() + 60.0 * minutes, arguments.count or sys.maxsize
+    arguments = parse_arguments(__doc__)
+    end = time.monotonic() + 60.0 * arguments.minutes
     print(f"seed {arguments.seed}", flush=True)
     soak = Soak(shrinks=not arguments.no_shrink)
     torch.set_num_threads(1)
@@ -126,7 +103,7 @@ def main() -> int:
     gc.freeze()  # Flower runs the collector when it converts arrays
     with mock.patch.object(os, "fsync", id), suppress(KeyboardInterrupt):
         for batch, (apps, size) in enumerate(_list_batches()):
-            left = wanted - soak.tally.num_apps
+            left = arguments.count - soak.tally.num_apps
             has_failed = arguments.exitfirst and soak.failures
             if not left or has_failed or time.monotonic() > end:
                 break

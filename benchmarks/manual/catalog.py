@@ -8,6 +8,7 @@ from .comparison import COMPARISON
 from .cross_device import CROSS_DEVICE
 from .deployment import OVERHEAD, SLOW_LINKS
 from .fine_tuning import EXAMPLE, PRETRAINED
+from .fresh_processes import FRESH_PROCESSES
 from .large_deployment import LARGE_DEPLOYMENT
 from .large_training import LARGE_TRAINING
 from .no_feedback import NO_FEEDBACK
@@ -36,6 +37,7 @@ BENCHMARKS = {
     "simulated-families": SIMULATED_FAMILIES,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,
+    "fresh-processes": FRESH_PROCESSES,
     "large-deployment": LARGE_DEPLOYMENT,
 }
 

@@ -9,6 +9,7 @@ from . import (
     cross_device,
     deployment,
     fine_tuning,
+    fresh_processes,
     large_deployment,
     large_training,
     precise,
@@ -161,6 +162,9 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
         link = link.replace("No limit", "unlimited bandwidth")
         seconds = _average_seconds(results["large-deployment"], setup)
         cases.append((*seconds, f"DistilGPT2 with {link}"))
+    for name, app in fresh_processes.APPS.items():
+        plain, compressed = results["fresh-processes"].select("seconds", **app)
+        cases.append((compressed, plain, f"a small {name} with unlimited bandwidth"))
     cases.sort(key=lambda case: case[0] / case[1])
     best, worst = (
         f"**{own:.0f} s instead of {other:.0f} s** ({label})"
@@ -184,6 +188,22 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
         "Flower, if clients train only briefly.\n"
         f"- {_link('RAM', 'ram-and-cpu-time', '')}: with GPT-2, {server:.0%} of plain "
         f"Flower's on the server, and {client:.0%} on a client.\n"
+        f"- {_describe_import_cost(results['fresh-processes'])}\n"
+    )
+
+
+def _describe_import_cost(runs: Results) -> str:
+    app = fresh_processes.APPS["NumPy app"]
+    (added,) = runs.subtract_plain("cpu_seconds", **app)
+    mbit = runs.compute_break_even("cpu_seconds", **app)
+    millions = 10.0 / mbit * fresh_processes.count_weights(app) / 1e6
+    return (
+        f"{_link('Importing PyTorch', 'a-new-process-for-each-message', '')}: on a "
+        f"SuperNode, an app that does not use PyTorch needs {added:.0f} s more CPU "
+        "time for each message with a model. We estimate that its rounds get shorter "
+        f"from about {millions:.1f} million float32 weights on a link of 10 Mbit/s. "
+        "That size grows at least in proportion to the bandwidth. A client that runs "
+        "`start_client` pays for the import only once."
     )
 
 

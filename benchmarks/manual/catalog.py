@@ -19,6 +19,7 @@ from .results import FOLDER, Results
 from .secure import SECURE
 from .short_runs import SHORT_RUNS
 from .simulated_families import SIMULATED_FAMILIES
+from .tables import TABLES
 from .training import TRAINING
 
 BENCHMARKS = {
@@ -28,6 +29,7 @@ BENCHMARKS = {
     "large-training": LARGE_TRAINING,
     "cross-device": CROSS_DEVICE,
     "precise": PRECISE,
+    "tables": TABLES,
     "large-models": RAM,
     "pretrained": PRETRAINED,
     "example": EXAMPLE,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean
 
 from . import (
@@ -16,6 +16,7 @@ from . import (
     ram,
     secure,
     short_runs,
+    tables,
     training,
 )
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
@@ -33,7 +34,8 @@ def _format_range(values: Sequence[float], spec: str, unit: str = "") -> str:
 
 
 def _format_row(title: str, ratios: Sequence[float], quality: str) -> list[str]:
-    return [title, f"**{_format_range(ratios, '.0f', TIMES)}**", quality]
+    spec = ".1f" if min(ratios) < 2.0 else ".0f"
+    return [title, f"**{_format_range(ratios, spec, TIMES)}**", quality]
 
 
 def _format_points(gaps_by_task: Sequence[Sequence[float]]) -> str:
@@ -70,10 +72,9 @@ def _describe_fine_tuning(runs: Results, title: str, settings: Settings) -> list
     )
 
 
-def _describe_large_fleets(runs: Results) -> list[str]:
-    tasks = cross_device.MAIN_TASKS
+def _describe_default(runs: Results, title: str, tasks: Collection[str]) -> list[str]:
     return _format_row(
-        _link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients, 60 rounds",
+        title,
         [cross_device.compute_ratio(runs, x, "default", "up", "down") for x in tasks],
         _format_points([cross_device.list_gaps(runs, x, "default") for x in tasks]),
     )
@@ -126,7 +127,11 @@ def summarize_results(results: Mapping[str, Results]) -> str:
                 "The same, with `initial_arrays`",
                 fine_tuning.LOADING,
             ),
-            _describe_large_fleets(results["cross-device"]),
+            _describe_default(
+                results["cross-device"],
+                _link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients",
+                cross_device.MAIN_TASKS,
+            ),
             _describe_short_runs(results["short-runs"]),
             _describe_sensitive(
                 results["precise"],
@@ -135,6 +140,16 @@ def summarize_results(results: Mapping[str, Results]) -> str:
             ),
             _describe_sensitive(
                 results["precise"], 'The same, with `preset="precise"`', "precise"
+            ),
+            _describe_default(
+                results["tables"],
+                _link("Unscaled tables", "models-on-tables") + ": small float64 models",
+                tables.FLOAT64_TASKS,
+            ),
+            _describe_default(
+                results["tables"],
+                "The same in float32 ([remedies](docs/limits.md#models-on-tables))",
+                tables.FLOAT32_TASKS,
             ),
             _describe_secure(results["secure"]),
         ],

@@ -14,6 +14,7 @@ from benchmarks.manual import (
     cross_device,
     fine_tuning,
     large_training,
+    tables,
     training,
 )
 from benchmarks.manual.catalog import load_results
@@ -42,6 +43,11 @@ def test_the_manual_shows_that_a_relaxing_target_loses_more(task):
     gap = fmean(cross_device.list_gaps(results, task, "default"))
     assert gap > fmean(cross_device.list_gaps(results, task, "relaxing"))
     assert gap >= -0.5
+
+
+@pytest.mark.parametrize("task", tables.FLOAT64_TASKS)
+def test_the_manual_shows_that_small_float64_models_keep_their_accuracy(task):
+    assert fmean(tables.list_gaps(load_results("tables"), task, "default")) >= -0.5
 
 
 def test_the_manual_shows_a_bit_limit_that_costs_a_quarter_point_at_most():

@@ -19,6 +19,10 @@ from fl_lowrank.types import State
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import Request
 
+# Release 0.13 defined these names here.
+from .settings import DEVICES as DEVICES
+from .settings import parse_device as parse_device
+
 GPU_FAILED = "CompressionMod: compression failed on the GPU, using the CPU"
 
 #: Seconds that a CPU core needs to encode one entry with the default compressor.

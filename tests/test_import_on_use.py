@@ -19,17 +19,13 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.serving import build_loader
 from fl_lowrank.strategies import Compressed
 from simulations.runner import local_ray
-from tests.support import bare_client
-from tests.support.imported_modules import WEIGHTS, list_imports, make_recording_grid
+from tests.support.imported_modules import (
+    WEIGHTS,
+    list_imports,
+    record_last_round,
+)
 from tests.support.small_runs import record_of
 from tests.support.sources import ROOT
-
-
-def record_last_round(strategy) -> list:
-    calls = []
-    grid = make_recording_grid(bare_client.build_app(CompressionMod()), calls)
-    strategy.start(grid, record_of(w=WEIGHTS), 2)
-    return calls[-4:]
 
 
 @pytest.fixture(scope="module")

@@ -177,7 +177,7 @@ def train(
 @contextmanager
 def start_release(commit: str, folder: Path) -> Iterator[OldPeer]:
     """Unpack a commit into `folder` and start it; skip the test if git lacks it."""
-    _unpack(commit, folder)
+    unpack_commit(commit, folder)
     with subprocess.Popen(
         [sys.executable, "-m", __name__],
         cwd=folder,
@@ -193,7 +193,7 @@ def start_release(commit: str, folder: Path) -> Iterator[OldPeer]:
             process.kill()
 
 
-def _unpack(commit: str, folder: Path) -> None:
+def unpack_commit(commit: str, folder: Path) -> None:
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run(

@@ -10,7 +10,10 @@ import sys
 import numpy as np
 from flwr.clientapp import ClientApp
 
+from fl_lowrank.clients import CompressionMod
 from fl_lowrank.tools.testing import LoopbackGrid
+from tests.support import bare_client
+from tests.support.small_runs import record_of
 from tests.support.sources import ROOT
 
 WEIGHTS = np.random.default_rng(0).standard_normal((100, 100), np.float32)
@@ -38,3 +41,10 @@ def make_recording_grid(app: ClientApp, calls: list) -> LoopbackGrid:
         return app(message, context)
 
     return LoopbackGrid(record, 4, raise_errors=True)
+
+
+def record_last_round(strategy) -> list:
+    calls = []
+    grid = make_recording_grid(bare_client.build_app(CompressionMod()), calls)
+    strategy.start(grid, record_of(w=WEIGHTS), 2)
+    return calls[-4:]

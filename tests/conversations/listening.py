@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
+import numpy.random  # noqa: F401 - its first import would draw from the seeded `secrets`
 from flwr.app import Array
 
 from tests.conversations.legacy import Records

@@ -24,7 +24,7 @@ from .parsing import command
 from .parsing.numbers import parse_int, parse_number_list
 from .runtime.system import escape_unencodable_output
 from .runtime.version import VERSION
-from .tools import MAX_ENTRIES
+from .tools.limits import MAX_ENTRIES
 
 _DESCRIPTION = """\
 fl-lowrank compare ./my-app

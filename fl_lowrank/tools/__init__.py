@@ -5,6 +5,3 @@
 - `report`, `allocate`: what compressors do with a given model or update.
 - `vendor`: copies the library into an app.
 """
-
-#: Maximum number of entries when densifying; a sparse tensor can declare any shape.
-MAX_ENTRIES = 1 << 28

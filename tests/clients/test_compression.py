@@ -77,7 +77,8 @@ def test_server_without_compression_causes_one_warning() -> None:
         for _ in range(2):
             client.answer(message(None, {"lr": 0.1}))
     (line,) = lines
-    assert "models are sent uncompressed. If that is not intended" in line
+    assert "models are sent uncompressed. Either the server cannot" in line
+    assert "wrap the server's strategy" in line
 
 
 def test_no_warning_after_the_server_has_requested_compression() -> None:

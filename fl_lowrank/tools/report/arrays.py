@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ...errors import InputError
 from ...runtime.mps import move_off_mps
-from .. import MAX_ENTRIES
+from ..limits import MAX_ENTRIES
 
 Array: TypeAlias = Tensor | NDArray[Any]
 

@@ -105,7 +105,7 @@ class Cause(Enum):
     )
     SECURE_NOT_CLOSE = (
         Reason.SECURE,
-        "keeps all its masked bits, since its last mean was not close to the model, "
+        "keeps all its bits, since its last mean was not close to the model, "
         "as with gradients or deltas",
     )
     SECURE_UNTRACKED = (

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.generated.secure.app import THEMES, draw_app
+from tests.generated.secure.app import THEMES, Array, SecureApp, draw_app
 from tests.generated.secure.oracle import check_app
 
 pytestmark = pytest.mark.ci
@@ -32,6 +32,12 @@ def test_each_mean_is_within_its_error_or_warns(theme: str) -> None:
     checks = check_theme(theme, 12 if theme == "anything" else 5)
     assert checks[_CHECKS[theme]]
     assert checks["mean within a window's error"]
+
+
+def test_weights_that_start_from_zeros_do_not_keep_the_downlinks_error() -> None:
+    arrays = Array(), Array("weights", (1, 5000)), Array("from zeros", (1, 5000))
+    checks = check_app(SecureApp(arrays, examples=(20, 20, 333), seed=75))
+    assert checks["ordinary app"]
 
 
 def test_the_oracle_agrees_with_plain_flower() -> None:

@@ -55,7 +55,7 @@ _SECURE_NEEDS = (
 )
 _SECURE_WITHOUT_MODEL = (
     "{}: a secure aggregation is not compressed, because the server sends no NumPy "
-    "arrays, with which its request would travel. Let the server send any small array"
+    "arrays, to which it could attach its request. Let the server send any small array"
 )
 #: A legacy server may let a client train this often before its strategy starts the run.
 _WARM_UP_CALLS = 2

@@ -66,11 +66,13 @@ class Federation:
             if self.app.resume_after and self.compresses:
                 path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "run")
                 self._run_workflow(self.app.resume_after, checkpoint=path)
-                self._run_workflow(len(self.app.rounds), resume=path)
+                # There is no checkpoint if Flower has halted all rounds so far.
+                saved = path if path.exists() else None
+                self._run_workflow(len(self.app.rounds), resume=saved)
             else:
                 self._run_workflow(len(self.app.rounds))
 
-    def _run_workflow(self, num_rounds: int, **paths: Path) -> None:
+    def _run_workflow(self, num_rounds: int, **paths: Path | None) -> None:
         app, strategy = self.app, _Strategy(self)
         if self.compresses:
             kinds = enumerate(array.kind for array in app.arrays)

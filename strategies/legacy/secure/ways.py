@@ -200,9 +200,10 @@ def choose_way(
     if (size := last.get_size(index, x.shape)) is None:
         return Way(Width.PACKED, Cause.SECURE_OTHER_SHAPE, down)
     if not is_close(size, state.settings, last.num_sampled):
-        # A mean that is nearer to the model than to zero may hold weights that have
-        # started from zeros, or other values. Only an exact downlink suits both.
-        if down is None and size.signal < size.values:
+        # A mean that is no farther from the model than from zero may hold weights that
+        # have started from zeros, or other values. Only an exact downlink suits both.
+        rounding = last.num_sampled  # at most one level per client
+        if down is None and size.signal**0.5 <= size.values**0.5 + rounding:
             down = Cause.SECURE_NOT_CLOSE
         return Way(Width.PACKED, Cause.SECURE_NOT_CLOSE, down)
     if kind is not None or x.size < _MIN_WINDOWED_SIZE:

@@ -65,8 +65,8 @@ _OTHER_GRID = (
 _OTHER_FLOWER = "this Flower release has changed its messages; upgrade fl-lowrank"
 _NO_MODEL = (
     "%s: a secure aggregation is not compressed, because the server sends no NumPy "
-    "arrays, to which it could attach its request. To halve the replies, send any small "
-    "array, such as ndarrays_to_parameters([np.zeros(1)])"
+    "arrays, to which it could attach its request. To halve the replies, send any "
+    "small array, such as ndarrays_to_parameters([np.zeros(1)])"
 )
 _OLD_CLIENT = (
     "%s: %s takes part in secure aggregation uncompressed, because its release of "

@@ -114,12 +114,12 @@ def test_a_random_walk_is_not_reported_as_an_error_floor() -> None:
 def test_log_names_the_arrays_that_the_downlink_does_not_compress() -> None:
     """In split learning, messages with a model alternate with those with gradients."""
     random = np.random.default_rng(2)
-    covariance = np.cov(random.normal(size=(80, 200)))
+    covariance = np.cov(random.normal(size=(80, 200))).astype(np.float32)
     grid = CompressedGrid(LoopbackGrid(app_of(lambda arrays, _: arrays), 1))
     (node,) = grid.get_node_ids()
     with logged() as lines:
         for number in range(1, 4):
-            gradient = random.normal(size=(80, 90))
+            gradient = random.normal(size=(80, 90)).astype(np.float32)
             for arrays in (record_of(cut=gradient), record_of(cov=number * covariance)):
                 content = RecordDict({"arrays": arrays, "config": ConfigRecord()})
                 grid.send_and_receive([Message(content, node, "train")])

@@ -27,7 +27,7 @@ from flwr.common import FitIns, NDArrays, ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerConfig
 from flwr.server.strategy import FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
-from torch import nn
+from torch import Tensor, nn
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import quiet
@@ -35,10 +35,12 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import become_server
 
-from .federation import Federation, Settings, Task, build_mlp, sgd
+from .federation import Federation, Settings, Task, build_mlp, measure_accuracy, sgd
+from .large_tasks import adam, load_resnet
 from .peak_memory import measure_peak_bytes
 
 NUM_SAMPLED, THRESHOLD = 5, 3
+PRETRAINED = "Pretrained ResNet-18, two stages"
 
 
 def build_cnn() -> nn.Module:
@@ -50,10 +52,38 @@ def build_cnn() -> nn.Module:
     return nn.Sequential(*layers, build_mlp(96 * 4 * 4, 10))
 
 
+def build_resnet_stages() -> nn.Module:
+    """Build the first two stages of a pretrained ResNet-18, with a new head.
+
+    BatchNorm uses each batch's statistics. The pretrained running variances reach 2300,
+    so Flower's default clipping would destroy the model, also without compression.
+    """
+    model, _ = load_resnet()
+    torch.func.replace_all_batch_norm_modules_(model)
+    stem = model.conv1, model.bn1, model.relu, model.maxpool
+    return nn.Sequential(*stem, model.layer1, model.layer2, build_mlp(128 * 4 * 4, 10))
+
+
+def measure_in_batches(model: nn.Module, images: Tensor, labels: Tensor) -> float:
+    """Return the accuracy in percent, in batches of 100 images."""
+    batches = zip(images.split(100), labels.split(100), strict=True)
+    return fmean(measure_accuracy(model, *batch) for batch in batches)
+
+
 TASKS = {
     "MLP": Task(),
+    "MLP, three rounds": Task(num_rounds=3, evaluated_rounds=1),
     "CNN with BatchNorm": Task(
         model=build_cnn, optimizer=sgd(0.02, 0.9), num_samples=2000
+    ),
+    PRETRAINED: Task(
+        "cifar10",
+        build_resnet_stages,
+        optimizer=adam(1e-3),
+        num_samples=2000,
+        num_rounds=10,
+        evaluated_rounds=1,
+        score=measure_in_batches,
     ),
 }
 COST_VARIANTS: dict[str, Settings] = {
@@ -134,8 +164,10 @@ def train(task: Task, seed: int, settings: Settings) -> tuple[float, int, int]:
     app = create_app(lambda index: _TrainingClient(federation, index), settings)
     grid = LoopbackGrid(app, task.num_clients, raise_errors=True)
     strategy = _PairedFedAvg(federation, grid.node_ids)
+    gc.freeze()  # Flower collects garbage with every message
     with quiet(logging.ERROR):
         run_workflow(grid, strategy, settings, task.num_rounds)
+    gc.unfreeze()
     return fmean(strategy.scores), grid.bytes_up, grid.bytes_down
 
 

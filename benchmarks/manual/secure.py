@@ -19,6 +19,11 @@ METHODS: dict[str, federation.Settings] = {"plain": None, "second": None, "defau
 TASKS = legacy_secure.TASKS
 
 
+def _list_methods(task: str) -> list[str]:
+    """Return a task's methods; the slowest task has no second plain run."""
+    return [x for x in METHODS if (task, x) != (legacy_secure.PRETRAINED, "second")]
+
+
 def measure(task: str, method: str, seed: int) -> Figures:
     """Return a run's accuracy and bytes."""
     accuracy, up, down = legacy_secure.train(TASKS[task], seed, METHODS[method])
@@ -44,17 +49,20 @@ def compute_ratio(results: Results, task: str, *figures: str) -> float:
 
 def _format_row(results: Results, task: str) -> list[str]:
     directions = ("up",), ("down",), ("up", "down")
+    noise = "not run"
+    if "second" in _list_methods(task):
+        noise = format_mean(list_gaps(results, task, "second"), "+.2f")
     return [
         task,
         f"{results.average('accuracy', task=task, method='plain'):.2f}%",
-        format_mean(list_gaps(results, task, "second"), "+.2f"),
+        noise,
         format_mean(list_gaps(results, task), "+.2f"),
         *(f"{compute_ratio(results, task, *x):.1f}{TIMES}" for x in directions),
     ]
 
 
 def tabulate(results: Results) -> str:
-    """Return one row per model."""
+    """Return one row per task."""
     headings = "Model", "Plain SecAgg+", "Second plain run", "Compressed"
     return format_table(
         (*headings, "Uplink ratio", "Downlink ratio", "Total ratio"),
@@ -67,7 +75,7 @@ SECURE = Benchmark(
     [
         {"task": task, "method": method, "seed": seed}
         for task in TASKS
-        for method in METHODS
+        for method in _list_methods(task)
         for seed in SEEDS
     ],
     tabulate,

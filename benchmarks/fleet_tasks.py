@@ -63,6 +63,16 @@ def build_cnn() -> nn.Module:
     return nn.Sequential(*layers, build_mlp(1024, 64, 10))
 
 
+def build_batchnorm_cnn() -> nn.Module:
+    """Build a deeper CNN with BatchNorm for the same images."""
+    layers: list[nn.Module] = []
+    for inputs, outputs in pairwise((3, 32, 32, 64)):
+        convolution = nn.Conv2d(inputs, outputs, 3, padding=1, bias=False)
+        layers += convolution, nn.MaxPool2d(2), nn.BatchNorm2d(outputs), nn.ReLU()
+    model = nn.Sequential(*layers, build_mlp(256, 256, 10))
+    return model.to(memory_format=torch.channels_last)  # trains faster on a CPU
+
+
 _SHAKESPEARE = Task(
     "shakespeare",
     build_character_model,
@@ -75,16 +85,24 @@ _SHAKESPEARE = Task(
     evaluated_rounds=5,
     load=load_roles,
 )
+_CIFAR10 = Task(
+    "cifar10-16",
+    build_cnn,
+    optimizer=sgd(0.02, momentum=0.9),
+    num_samples=50_000,
+    num_clients=200,
+    num_rounds=60,
+    evaluated_rounds=10,
+)
 TASKS = {
     "shakespeare": _SHAKESPEARE,
-    "cifar10": Task(
-        "cifar10-16",
-        build_cnn,
-        optimizer=sgd(0.02, momentum=0.9),
-        num_samples=50_000,
-        num_clients=200,
-        num_rounds=60,
-        evaluated_rounds=10,
+    "cifar10": _CIFAR10,
+    "batchnorm": replace(
+        _CIFAR10,
+        model=build_batchnorm_cnn,
+        optimizer=sgd(0.05),
+        local_steps=50,
+        batch_size=16,
     ),
     "fedbuff": replace(_SHAKESPEARE, strategy=partial(FedBuff, 6, 3)),
     "sites_in_turn": replace(

@@ -20,12 +20,21 @@ from .results import (
 METHODS: dict[str, federation.Settings] = {
     "plain": None,
     "default": {},
+    "precise": {"preset": "precise"},
     # A spec string that is written out relaxes for absent clients too.
     "relaxing": {"uplink": DEFAULT_UPLINK},
     "unbiased": {"uplink": "sparse_dithering_unbiased(omega=1)", "feedback": "plain"},
 }
-#: The tasks that are trained with all methods.
-MAIN_TASKS = "shakespeare", "cifar10"
+#: The methods of each task, in addition to plain Flower and the default.
+_OTHER_METHODS = {
+    "shakespeare": ("relaxing", "unbiased"),
+    "cifar10": ("relaxing", "unbiased"),
+    "batchnorm": ("precise",),
+    "fedbuff": ("relaxing",),
+    "sites_in_turn": ("relaxing",),
+}
+#: The tasks in which FedAvg samples from 200 clients.
+MAIN_TASKS = "shakespeare", "cifar10", "batchnorm"
 
 
 def measure(task: str, method: str, seed: int) -> Figures:
@@ -52,7 +61,7 @@ def compute_ratio(results: Results, task: str, method: str, *figures: str) -> fl
 
 
 def _list_methods(task: str) -> list[str]:
-    return list(METHODS) if task in MAIN_TASKS else ["plain", "default", "relaxing"]
+    return ["plain", "default", *_OTHER_METHODS[task]]
 
 
 def _format_row(results: Results, task: str, method: str) -> list[str]:

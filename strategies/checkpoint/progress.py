@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from logging import INFO
 from typing import Any
@@ -80,19 +80,18 @@ class TrainingProgress:
             log(INFO, text, select_logged_metrics(metrics, self.app_keys))
             self.result.train_metrics_clientapp[round_] = metrics
 
-    def update_byte_counts(self, ledger: Ledger, rounds: Iterable[int]) -> None:
-        """Update the byte counts in the training metrics of rounds from the ledger.
+    def update_byte_counts(self, ledger: Ledger) -> None:
+        """Update the byte counts in the last round's training metrics from the ledger.
 
         The metrics are recorded at the aggregation, before the clients evaluate.
         """
-        for round_ in rounds:
-            metrics = self.result.train_metrics_clientapp.get(round_)
-            if metrics is None:
-                continue
-            totals = self.omit_app_keys(ledger.round(round_))
-            for key in KEYS_WITH_EVALUATION.intersection(metrics, totals):
-                metrics[key] = totals[key]
-            self._lines.get("train_metrics_clientapp", {}).pop(round_, None)
+        metrics = self.result.train_metrics_clientapp.get(self.round)
+        if metrics is None:
+            return
+        totals = self.omit_app_keys(ledger.round(self.round))
+        for key in KEYS_WITH_EVALUATION.intersection(metrics, totals):
+            metrics[key] = totals[key]
+        self._lines.get("train_metrics_clientapp", {}).pop(self.round, None)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""

@@ -6,7 +6,7 @@ Unlike Flower's loop, it can resume from a checkpoint, and stop early.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from logging import INFO, WARNING
 from typing import TypeAlias
@@ -166,19 +166,16 @@ def run_rounds(
             else:
                 evaluations.append(reply)
         metrics = strategy.aggregate_evaluate(progress.round, evaluations)
+        if ledger is not None:
+            progress.update_byte_counts(ledger)
         if metrics is not None:
             text = "Evaluation of round %s by clients: %s"
             log(INFO, text, progress.round, metrics)
             result.evaluate_metrics_clientapp[progress.round] = metrics
         return updates
 
-    def update_byte_counts(rounds: Iterable[int]) -> None:
-        if ledger is not None:
-            progress.update_byte_counts(ledger, rounds)
-
     if not progress.is_evaluated:
         evaluate()
-    update_byte_counts(result.train_metrics_clientapp)  # the rounds before a resume
     for round_ in plan.rounds_left(progress):
         log(INFO, "")
         log(INFO, "[ROUND %s/%s]", round_, plan.num_rounds)
@@ -195,12 +192,10 @@ def run_rounds(
         progress.is_evaluated = False
         save()
         evaluate()
-        update_byte_counts([round_])
         if plan.should_stop_after(round_, result):
             break
     if evaluating is not None:
         receive_replies()
-    update_byte_counts(result.train_metrics_clientapp)  # overlapped evaluations
     progress.is_evaluated = True
     save()
     log(INFO, "")

@@ -68,3 +68,14 @@ def test_a_strategy_with_its_own_start_has_its_byte_counts_only_in_the_ledger():
     strategy = Compressed(OwnLoop(), seed=0)
     assert list(train(strategy).train_metrics_clientapp[2]) == ["loss"]
     assert strategy.ledger.round(2)["bytes_down_evaluate"] > 0
+
+
+def test_the_metrics_that_an_earlier_release_has_stored_stay(tmp_path, monkeypatch):
+    grid, path = LoopbackGrid(quadratic_app(), 2), tmp_path / "run.ckpt"
+    strategy = Compressed(FedAvg(), seed=0, checkpoint=path)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(TrainingProgress, "update_byte_counts", lambda *_: None)
+        stored = train(strategy, grid=grid).train_metrics_clientapp
+    result = train(strategy, grid=grid, num_rounds=3, resume=path)
+    assert result.train_metrics_clientapp.pop(3)["bytes_down_evaluate"] > 0
+    assert result.train_metrics_clientapp == stored

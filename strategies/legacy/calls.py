@@ -26,7 +26,7 @@ from flwr.app import (
 from flwr.common import Code, Parameters, Status
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
-from fl_lowrank.flower.arrays import Model, views_of, wrap_bytes_in_record
+from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
 from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
 from fl_lowrank.legacy import wire
 from fl_lowrank.legacy.arrays import (
@@ -187,9 +187,6 @@ class Calls:
             resolve_indices("personal", uplink.personal, model),
         )
         self.run.begin(model)
-        state = self.run.state
-        integers = {n for n, x in views_of(model).items() if x.dtype.kind != "f"}
-        state.secure = state.secure._replace(integers=state.secure.integers | integers)
 
     def log_settings(self) -> None:
         """Log the uplink's settings once, as soon as the run has begun."""

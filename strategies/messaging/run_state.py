@@ -149,9 +149,17 @@ class RunState:
             # One run ID for both, because clients store their state by run.
             self.moment_average.feedback_state.run_id = feedback_state.run_id
 
+    def record_integers(self, first: Model) -> None:
+        """Record the arrays that are no floats, before averaging can convert them."""
+        integers = {name for name, x in first.views.items() if x.dtype.kind != "f"}
+        self.secure = self.secure._replace(integers=self.secure.integers | integers)
+
     def follow_model(self, model: Model) -> None:
         """Let ``auto`` mean 16 bits or the preset, as the models so far require."""
-        self.is_small_float64 = classify_model(model.layout, self.is_small_float64)
+        layout = model.layout
+        if self.is_small_float64:  # integers that have become floats do not count
+            layout = {n: x for n, x in layout.items() if n not in self.secure.integers}
+        self.is_small_float64 = classify_model(layout, self.is_small_float64)
         if self.is_small_float64 and self.small_settings.is_small_float64:
             if not self.settings.is_small_float64:
                 self._use_compressors(self.small_settings)

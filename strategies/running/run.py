@@ -247,8 +247,11 @@ class Run:
         self._protect_client_vectors()
         if stored:
             state.load_state_dict(stored)
-        if self.compresses and not has_own_loop:  # a loop may send several records
-            state.follow_model(Model({"": initial}))
+        if self.compresses:
+            model = Model({"": initial})
+            state.record_integers(model)
+            if not has_own_loop:  # a loop may send several records
+                state.follow_model(model)
 
         self.has_begun = True
         self._checkpoint = {}

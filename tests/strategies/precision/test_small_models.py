@@ -94,6 +94,15 @@ def test_the_counts_and_sums_of_a_tiny_model_stay_exact(front_end):
     np.testing.assert_equal(outcome.received[-1], totals)
 
 
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
+def test_integers_that_averaging_converts_do_not_end_the_choice(front_end):
+    def step(arrays):
+        return [*take_step(arrays[:-1]), arrays[-1] + 1]
+
+    outcome = run_front_end(front_end, [*SMALL, np.arange(40_000)], step=step)
+    assert (outcome.uplinks, outcome.downlink) == ([F16], F16)
+
+
 def test_control_variates_do_not_loosen_the_choice():
     outcome = run_front_end("Compressed", SMALL + [np.zeros_like(x) for x in SMALL])
     assert outcome.run.state.precision.has_variates

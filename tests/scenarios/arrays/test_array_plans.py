@@ -264,7 +264,7 @@ def test_clients_that_pick_different_sources_are_averaged_correctly():
 @pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(
-    "first", [[draw(7)[1], *INITIAL], [*draw(7)[2:4], *INITIAL], [np.zeros(1)], []]
+    "first", [[draw(7)[1], *INITIAL], [*draw(7)[2:4], *INITIAL], [np.zeros(1, "f")], []]
 )
 def test_the_initial_arrays_do_not_determine_later_plans(api, first):
     def train(model: Model, client: int, round_: int) -> Model:

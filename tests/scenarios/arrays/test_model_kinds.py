@@ -289,9 +289,9 @@ def test_partly_zero_deltas_are_compressed(factor: float) -> None:
             0, 0.3, target.shape
         )
         change = np.where(lit, 0.3 * (client_target - arrays["w"]), 0.0) / factor
-        return {"w": change, "b": arrays["b"] + 0.1}
+        return {"w": np.float32(change), "b": arrays["b"] + 0.1}
 
-    arrays = record_of(w=rng.normal(size=(80, 50)), b=np.ones(10))
+    arrays = record_of(w=np.float32(rng.normal(size=(80, 50))), b=np.ones(10, "f"))
     strategy = Compressed(Adding(fraction_evaluate=0.0), seed=0)
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=14)
     optimum = target + np.mean(

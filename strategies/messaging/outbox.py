@@ -32,6 +32,7 @@ from .plain_downlink import Batch, Costs
 from .recovery import Fallback
 from .requests import RequestBuilder
 from .run_state import RunState
+from .sixteen_bits import follow_model
 
 _NO_MODEL = SentModel({})
 _RESENT = "%s: sending %s its request again (%s)"
@@ -115,7 +116,7 @@ class Outbox:
 
         # Adapt both directions to what the app has shown so far.
         for model in dict.fromkeys(pending.sent for pending in awaited):
-            state.follow_model(model)
+            follow_model(state, model)
         observed = state.precision.observe_model(awaited[0].sent, state.ledger)
         targets = state.precision.plan_round(state.uplink, observed, round_)
         state.downlink.configure(state.uplink.exact, observed)

@@ -21,7 +21,6 @@ from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import REQUEST_KEY
 
-from .. import overrides
 from ..incoming.clipping import ClippingBound
 from ..incoming.matching import RequestState
 from ..ledger import Direction, Ledger, MessageContext
@@ -29,7 +28,6 @@ from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 from ..precision.policy import PrecisionPolicy
-from ..precision.small_models import classify_model
 from ..precision.uplink import Uplink
 from ..reporting.advice import Advice
 from ..reporting.value_sizes import measure_content
@@ -45,13 +43,6 @@ if TYPE_CHECKING:
 
 _REMOVED = "%s: removed %s from the feedback state"
 _NEW_OWNER = "%s: client keys have passed to new nodes: %s"
-_SMALL_MODEL = (
-    '%s: the model is small and in float64, as models on tables are, so "auto" sends '
-    "at least 16 bits per entry. Fewer bits can cost much accuracy if features are "
-    "unscaled or correlated. If yours are standardized, float32 or "
-    'preset="compact" saves more'
-)
-_LARGER_MODEL = '%s: the model is no longer small, so "auto" returns to the preset'
 _NO_PROOF = (
     "%s: the client key %s has passed to a node that could not prove that it holds the "
     "client's last model, so the node is sent the whole model. After a restart, this "
@@ -153,47 +144,6 @@ class RunState:
         """Record the arrays that are no floats, before averaging can convert them."""
         integers = {name for name, x in first.views.items() if x.dtype.kind != "f"}
         self.secure = self.secure._replace(integers=self.secure.integers | integers)
-
-    def follow_model(self, model: Model) -> None:
-        """Let ``auto`` mean 16 bits or the preset, as the models so far require."""
-        layout = model.layout
-        if self.is_small_float64:  # integers that have become floats do not count
-            layout = {n: x for n, x in layout.items() if n not in self.secure.integers}
-        self.is_small_float64 = classify_model(layout, self.is_small_float64)
-        if self.is_small_float64 and self.small_settings.is_small_float64:
-            if not self.settings.is_small_float64:
-                self._use_compressors(self.small_settings)
-            self._explain_sixteen_bits(model)
-        elif self.settings.is_small_float64:
-            self._use_compressors(self.usual_settings)
-            if self.advice.expected_low_ratios:
-                self.advice.expected_low_ratios = ()
-                log(INFO, _LARGER_MODEL, self.advice.who)
-
-    def _use_compressors(self, chosen: Settings) -> None:
-        assert chosen.uplink is not None
-        self.settings = replace(
-            self.settings,
-            uplink=chosen.uplink,
-            downlink=chosen.downlink,
-            variates_downlink=chosen.variates_downlink,
-            is_small_float64=chosen.is_small_float64,
-        )
-        self.uplink = self.uplink.with_preset(chosen.uplink.preset)
-        if chosen.downlink is not None:
-            self.downlink.replace_setting(chosen.downlink, chosen.variates_downlink)
-        overrides.active.on_auto_change(chosen.is_small_float64)
-
-    def _explain_sixteen_bits(self, model: Model) -> None:
-        """Give the reason once, in place of a table, if ``auto`` has any effect."""
-        has_auto_downlink = self.settings.has_default_downlink
-        if self.uplink.has_sixteen_bits:
-            self.advice.expected_low_ratios = "up", "down"
-        elif has_auto_downlink and self.downlink.compresses_model(model):
-            self.advice.expected_low_ratios = ("down",)
-        else:
-            return
-        self.advice.warn_once(_SMALL_MODEL, level=INFO)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, except that of the downlink."""

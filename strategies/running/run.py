@@ -53,6 +53,7 @@ from ..messaging.outbox import Outbox
 from ..messaging.plain_downlink import PlainDownlink
 from ..messaging.recovery import Recovery
 from ..messaging.run_state import RunState
+from ..messaging.sixteen_bits import follow_model
 from ..nodes.waiting import unwrap_grid
 from ..precision.downlink_setting import check_codec
 from ..precision.uplink import LOSSLESS, Uplink
@@ -251,7 +252,7 @@ class Run:
             model = Model({"": initial})
             state.record_integers(model)
             if not has_own_loop:  # a loop may send several records
-                state.follow_model(model)
+                follow_model(state, model)
 
         self.has_begun = True
         self._checkpoint = {}

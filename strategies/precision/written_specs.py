@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 _VARIATES = (
     "%s: the model is followed by arrays of the same shapes, like the control variates "
-    "of SCAFFOLD, whose errors would bias training. Your {0}= holds as written, and "
-    'allows a larger error than the preset would. Remove {0}=, or use {0}="%s"'
+    "of SCAFFOLD, whose errors would bias training. Your {0}= allows a larger error "
+    'than the preset would. Remove {0}=, or use {0}="%s"'
 )
 _ABSENCES = (
     "%s: most sampled clients have long been absent, so what compression omits from "
-    "their updates arrives late or never. Your uplink= holds as written, and allows a "
-    'larger error than the preset would. Remove uplink=, or use uplink="%s"'
+    "their updates arrives late or never. Your uplink= allows a larger error "
+    'than the preset would. Remove uplink=, or use uplink="%s"'
 )
 
 

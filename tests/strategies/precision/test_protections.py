@@ -163,7 +163,11 @@ def run(arrays, inner=None, num_rounds=2, num_nodes=2, **settings):
     requests = record_requests(grid)
     with logged() as lines:
         train(strategy, grid=grid, arrays=record_of(**arrays), num_rounds=num_rounds)
-    return strategy, requests, [line for line in lines if "holds as written" in line]
+    return (
+        strategy,
+        requests,
+        [line for line in lines if "allows a larger error" in line],
+    )
 
 
 def with_variates():

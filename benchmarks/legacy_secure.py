@@ -89,7 +89,7 @@ TASKS = {
 COST_VARIANTS: dict[str, Settings] = {
     "plain SecAgg+": None,
     "windows only (`downlink=None`)": {"downlink": None},
-    "the two lines": {},
+    "default settings": {},
 }
 
 

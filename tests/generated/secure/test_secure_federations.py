@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from tests.generated.properties.compare import Violation
 from tests.generated.secure.app import THEMES, Array, SecureApp, draw_app
 from tests.generated.secure.oracle import check_app
 
@@ -38,6 +39,16 @@ def test_weights_that_start_from_zeros_do_not_keep_the_downlinks_error() -> None
     arrays = Array(), Array("weights", (1, 5000)), Array("from zeros", (1, 5000))
     checks = check_app(SecureApp(arrays, examples=(20, 20, 333), seed=75))
     assert checks["ordinary app"]
+
+
+def test_a_resume_that_must_resend_the_model_keeps_all_means_and_clients() -> None:
+    """The oracle reaches the warnings only after every round has passed its checks."""
+    arrays = Array("weights", (6000,)), Array("from zeros", (1, 5000))
+    app = SecureApp(
+        arrays, examples=(100, 20, 333), resume_after=1, evaluates=True, seed=484
+    )
+    with pytest.raises(Violation, match=r"gets a warning.*reference missing"):
+        check_app(app)
 
 
 def test_the_oracle_agrees_with_plain_flower() -> None:

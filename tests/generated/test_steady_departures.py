@@ -100,6 +100,7 @@ def run_loop(nodes: Departures, style: str, **settings) -> list[int]:
     return sizes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("style", "answers", "settings"),
     [

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -52,6 +53,12 @@ def compute_loss(model: nn.Module, images: Tensor, labels: Tensor) -> Tensor:
 def measure_accuracy(model: nn.Module, images: Tensor, labels: Tensor) -> float:
     """Return the accuracy in percent."""
     return 100.0 * float((model(images).argmax(1) == labels).float().mean())
+
+
+def measure_in_batches(model: nn.Module, images: Tensor, labels: Tensor) -> float:
+    """Return the accuracy in percent, in batches of 100 images."""
+    batches = zip(images.split(100), labels.split(100), strict=True)
+    return fmean(measure_accuracy(model, *batch) for batch in batches)
 
 
 def load_partitions(task: Task, seed: int) -> tuple[Dataset, Sequence[Indices]]:

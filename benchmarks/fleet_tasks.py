@@ -19,7 +19,7 @@ from simulations.data import Dataset
 from simulations.data.partition import Indices
 from simulations.data.plays import load_shakespeare
 
-from .federation import Task, build_mlp, sgd
+from .federation import Task, build_mlp, measure_in_batches, sgd
 from .large_tasks import adam
 
 _CONTEXT = 12  # characters from which the next one is predicted
@@ -63,13 +63,14 @@ def build_cnn() -> nn.Module:
     return nn.Sequential(*layers, build_mlp(1024, 64, 10))
 
 
-def build_batchnorm_cnn() -> nn.Module:
-    """Build a deeper CNN with BatchNorm for the same images."""
+def build_batchnorm_cnn(side: int, channels: Sequence[int], hidden: int) -> nn.Module:
+    """Build a CNN with BatchNorm for color images of ``side`` x ``side`` pixels."""
     layers: list[nn.Module] = []
-    for inputs, outputs in pairwise((3, 32, 32, 64)):
+    for inputs, outputs in pairwise((3, *channels)):
         convolution = nn.Conv2d(inputs, outputs, 3, padding=1, bias=False)
         layers += convolution, nn.MaxPool2d(2), nn.BatchNorm2d(outputs), nn.ReLU()
-    model = nn.Sequential(*layers, build_mlp(256, 256, 10))
+    num_features = channels[-1] * (side // 2 ** len(channels)) ** 2
+    model = nn.Sequential(*layers, build_mlp(num_features, hidden, 10))
     return model.to(memory_format=torch.channels_last)  # trains faster on a CPU
 
 
@@ -94,15 +95,22 @@ _CIFAR10 = Task(
     num_rounds=60,
     evaluated_rounds=10,
 )
+_BATCHNORM = replace(
+    _CIFAR10,
+    model=partial(build_batchnorm_cnn, 16, (32, 32, 64), 256),
+    optimizer=sgd(0.05),
+    local_steps=50,
+    batch_size=16,
+)
 TASKS = {
     "shakespeare": _SHAKESPEARE,
     "cifar10": _CIFAR10,
-    "batchnorm": replace(
-        _CIFAR10,
-        model=build_batchnorm_cnn,
-        optimizer=sgd(0.05),
-        local_steps=50,
-        batch_size=16,
+    "batchnorm": _BATCHNORM,
+    "batchnorm32": replace(
+        _BATCHNORM,
+        dataset="cifar10",
+        model=partial(build_batchnorm_cnn, 32, (16, 32, 64), 128),
+        score=measure_in_batches,
     ),
     "fedbuff": replace(_SHAKESPEARE, strategy=partial(FedBuff, 6, 3)),
     "sites_in_turn": replace(

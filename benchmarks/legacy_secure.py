@@ -27,7 +27,7 @@ from flwr.common import FitIns, NDArrays, ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerConfig
 from flwr.server.strategy import FedAvg
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
-from torch import Tensor, nn
+from torch import nn
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import quiet
@@ -35,7 +35,7 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import become_server
 
-from .federation import Federation, Settings, Task, build_mlp, measure_accuracy, sgd
+from .federation import Federation, Settings, Task, build_mlp, measure_in_batches, sgd
 from .large_tasks import adam, load_resnet
 from .peak_memory import measure_peak_bytes
 
@@ -62,12 +62,6 @@ def build_resnet_stages() -> nn.Module:
     torch.func.replace_all_batch_norm_modules_(model)
     stem = model.conv1, model.bn1, model.relu, model.maxpool
     return nn.Sequential(*stem, model.layer1, model.layer2, build_mlp(128 * 4 * 4, 10))
-
-
-def measure_in_batches(model: nn.Module, images: Tensor, labels: Tensor) -> float:
-    """Return the accuracy in percent, in batches of 100 images."""
-    batches = zip(images.split(100), labels.split(100), strict=True)
-    return fmean(measure_accuracy(model, *batch) for batch in batches)
 
 
 TASKS = {

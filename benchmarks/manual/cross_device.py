@@ -30,10 +30,12 @@ _OTHER_METHODS = {
     "shakespeare": ("relaxing", "unbiased"),
     "cifar10": ("relaxing", "unbiased"),
     "batchnorm": ("precise",),
+    "batchnorm32": ("precise",),
     "fedbuff": ("relaxing",),
     "sites_in_turn": ("relaxing",),
 }
-#: The tasks in which FedAvg samples from 200 clients.
+#: The README's tasks, in which FedAvg samples from 200 clients. The gain of
+#: ``batchnorm32`` is within its standard error, and would promise too much there.
 MAIN_TASKS = "shakespeare", "cifar10", "batchnorm"
 
 

@@ -43,7 +43,7 @@ def test_the_manual_shows_fleets_that_lose_half_a_point_at_most(task):
     assert fmean(cross_device.list_gaps(results, task, "default")) >= -0.5
 
 
-@pytest.mark.parametrize("task", [x for x in fleet_tasks.TASKS if x != "batchnorm"])
+@pytest.mark.parametrize("task", [x for x in fleet_tasks.TASKS if "batchnorm" not in x])
 def test_the_manual_shows_that_a_relaxing_target_loses_more(task):
     results = load_results("cross-device")
     gap = fmean(cross_device.list_gaps(results, task, "default"))

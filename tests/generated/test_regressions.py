@@ -416,3 +416,36 @@ def test_the_app_has_all_properties(name: str) -> None:
 def test_weights_that_collapse_at_once_keep_their_unchanged_entries() -> None:
     array = ArraySpec((6, 4, 3, 3), other="collapsed", who="others")
     check_app(App((array,), strategy="custom", uplink="sign()", rates="by client"))
+
+
+@pytest.mark.xfail(strict=True, raises=Violation, reason="it is taken for the other")
+def test_an_array_that_comes_to_resemble_another_keeps_its_own_residual() -> None:
+    """In round 4, array 3 is sent as an update of array 4, with that one's residual."""
+    check_app(
+        App(
+            arrays=(
+                ArraySpec(),
+                ArraySpec(behavior="sparse"),
+                ArraySpec(
+                    shape=(9, 7, 9, 5),
+                    dtype="float16",
+                    behavior="packed",
+                    start="infinite",
+                ),
+                ArraySpec(behavior="sparse", other="squares", who="odd", when="from 3"),
+                ArraySpec(
+                    behavior="squares", other="recomputed", who="odd", when="even"
+                ),
+            ),
+            strategy="custom",
+            downlink="auto",
+            preset="compact",
+            replays=True,
+            num_threads=2,
+            num_rounds=5,
+            initial_arrays="all",
+            rates="by client",
+            edit="decay",
+            seed=500,
+        )
+    )

@@ -44,6 +44,7 @@ RELEASES = {
     "4c0c2ec": ["message", "legacy"],
     "7caf1d5": ["message", "legacy"],
     "3f4beb4": ["message", "legacy"],
+    "0cb79b0": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -178,6 +179,8 @@ def test_old_and_new_releases_train_together(
         mark_case("7caf1d5", "message", 50_000),
         mark_case("3f4beb4", "legacy", None),
         mark_case("3f4beb4", "message", 50_000),
+        mark_case("0cb79b0", "legacy", None),
+        mark_case("0cb79b0", "message", 50_000),
     ],
     indirect=["old"],
 )
@@ -230,7 +233,7 @@ def test_a_run_resumes_from_the_files_of_a_release(
 
 @pytest.mark.parametrize(
     "old",
-    [*map(mark_case, ["fdc20b1", "4c0c2ec", "7caf1d5", "3f4beb4"])],
+    [*map(mark_case, ["fdc20b1", "4c0c2ec", "7caf1d5", "3f4beb4", "0cb79b0"])],
     indirect=True,
 )
 def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:

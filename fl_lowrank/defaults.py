@@ -77,6 +77,8 @@ class Protections(NamedTuple):
         Whether the downlink forgoes every adaptation that could coarsen its step.
     window_nmse : float
         The error target of masked updates under secure aggregation; 0 for all bits.
+    start_factor : float
+        Multiplies the error limit of a client's first copy of an array.
     """
 
     with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
@@ -91,6 +93,7 @@ class Protections(NamedTuple):
     )
     is_strict: bool = False
     window_nmse: float = 0.01
+    start_factor: float = 1.0
 
 
 class Preset(SpecPair):
@@ -148,6 +151,7 @@ PRESETS = {
         switched_on_with_optimizer=VARIATES_DOWNLINK,
         is_strict=True,
         window_nmse=0.001,
+        start_factor=0.1,
     ),
 }
 

@@ -185,6 +185,8 @@ def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
         "downlink": settings.downlink,
         "moments": settings.moments,
     }
+    if settings.downlink is not None:
+        values["start_factor"] = uplink.preset.protections.start_factor
     if settings.has_default_downlink:
         values["is_strict"] = uplink.preset.protections.is_strict
     if setup.is_secure:

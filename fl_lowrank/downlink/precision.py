@@ -99,6 +99,8 @@ class Requirements:
         Whether neither the strategy nor the app may lead to a coarser step.
     for_variates : Scheduled, optional
         What replaces a default for control variates, if not `VARIATES_DOWNLINK`.
+    start_factor : float
+        Multiplies `START_NMSE`.
     """
 
     setting: Scheduled
@@ -108,6 +110,7 @@ class Requirements:
     observed: Observations = field(default_factory=Observations)
     is_strict: bool = False
     for_variates: Scheduled | None = None
+    start_factor: float = 1.0
 
     @cached_property
     def spec(self) -> Scheduled:
@@ -273,7 +276,8 @@ def choose_precision(
     limits = {name: tolerances[name] / 2.0 for name in unchanged & frozen}
 
     # A new array must be usable at once, even beyond a hard size limit.
-    limits |= {name: _limit_error(target, name, START_NMSE, step) for name in new}
+    start_nmse = requirements.start_factor * START_NMSE
+    limits |= {name: _limit_error(target, name, start_nmse, step) for name in new}
     tolerances |= {name: limits[name] for name in new & stepped}
     if new:
         codec = codec.with_compressors(_soften_size_limit)
@@ -356,10 +360,17 @@ def _has_jumped(
 def _limit_error(
     target: Target, name: str, nmse: float, step: float = math.inf
 ) -> float:
-    """Return the squared error of an NMSE or of a step, whichever is smaller."""
+    """Return the squared error of an NMSE or of a step, whichever is smaller.
+
+    An array below the model's typical size gets a proportionally smaller NMSE. The same
+    relative error changes a network's outputs at least as much in a small layer as in a
+    large one, and reducing it there takes far fewer bytes.
+    """
     size = compute_squared_norm([target.model.views[name]])
     # A small array costs little, and an infinite norm gives no scale: both are exact.
     if is_small(target.lossy[name].shape) or not math.isfinite(size):
         return 0.0
-    by_step = compute_rounding_error(target.lossy[name].numel, step)
-    return min(nmse * size, max(by_step, MIN_ERROR * size))
+    numel = target.lossy[name].numel
+    by_norm = nmse * min(numel / target.typical_numel, 1.0) * size
+    by_step = compute_rounding_error(numel, step)
+    return max(min(by_norm, by_step), MIN_ERROR * size)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
@@ -62,6 +63,17 @@ class Target:
     def count_bytes(self, names: Iterable[str]) -> int:
         """Return the uncompressed size of some arrays."""
         return num_bytes({name: self.model.layout[name] for name in names})
+
+    @cached_property
+    def typical_numel(self) -> int:
+        """The size of the array that a typical entry belongs to.
+
+        This is the geometric mean over all entries, so many small arrays hardly lower
+        it, and a single large array does not set it.
+        """
+        sizes = [t.numel for t in self.lossy.values() if t.numel > 0]
+        mean_log = sum(n * math.log(n) for n in sizes) / max(sum(sizes), 1)
+        return round(math.exp(mean_log))
 
     @cached_property
     def tensors(self) -> Tensors:

@@ -296,6 +296,7 @@ class Run:
             has_adaptive_optimizer=settings.has_adaptive_optimizer,
             is_strict=settings.has_default_downlink and protections.is_strict,
             for_variates=settings.variates_downlink,
+            start_factor=protections.start_factor,
         )
         references = ReferenceView(self.state.clients)
         server = Downlink(

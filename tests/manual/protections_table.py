@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from fl_lowrank.defaults import MAX_ABSENCE, PRESETS
-from fl_lowrank.downlink.precision import REFACTORED_NMSE
+from fl_lowrank.downlink.precision import REFACTORED_NMSE, START_NMSE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
@@ -131,11 +131,19 @@ _STEPS = (
         "",
     ),
 )
+_FIRST_MESSAGES = (
+    (
+        "A large array in a client's [first message](downlink.md#precision)",
+        lambda p: f"{p.protections.start_factor * START_NMSE:f}".rstrip("0"),
+        "That of `preset=`.",
+    ),
+)
 #: The title and the rows of each table, by the name in its mark.
 _TABLES = {
     "error targets": ("Error target", _ERROR_TARGETS),
     "uplink": ("Protection", _UPLINK),
     "steps": ("Quantization step", _STEPS),
+    "first messages": ("Error limit", _FIRST_MESSAGES),
 }
 
 

@@ -236,7 +236,6 @@ def test_fedbuff_does_not_wait_for_stragglers(tmp_path: Path, uplink: str) -> No
         )
 
 
-@pytest.mark.slow
 def test_clients_train_on_their_share_and_hold_some_out() -> None:
     settings = _settings()
     parts = partition_dataset(settings.partitioning, NUM_CLIENTS)

@@ -67,7 +67,6 @@ def test_equal_sizes_without_skew() -> None:
     assert max(sizes) - min(sizes) <= 1
 
 
-@pytest.mark.slow
 def test_label_skew_follows_the_settings() -> None:
     iid = _entropy(_partitioning(scheme="iid"))
     mild, strong = (

@@ -137,7 +137,6 @@ def test_updates_that_clients_have_clipped_arrive_within_the_bound(api, returns_
     assert "same norm, 0.2," in warning
 
 
-@pytest.mark.slow
 def test_the_mean_update_of_a_linear_strategy_respects_the_bound(tmp_path):
     """The clients nearly agree, so the mean has the same norm as each update."""
     steps, last = [], [INITIAL[2]]

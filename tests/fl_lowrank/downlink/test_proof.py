@@ -1,0 +1,30 @@
+"""A new node continues from a client's reference only if it holds that reference."""
+
+from __future__ import annotations
+
+import pytest
+
+from fl_lowrank.downlink.client import prove_reference
+from fl_lowrank.downlink.proof import Proof
+from tests.support.downlink_network import Network, train_model
+
+
+@pytest.mark.parametrize(
+    ("number", "nonce", "expected"),
+    [(1, "asked", True), (0, "asked", False), (1, "overheard", False)],
+)
+def test_a_proof_needs_the_last_reference_and_the_nonce(number, nonce, expected):
+    network = Network(replays=False)
+    states = []
+    for completed in range(2):
+        network.send(train_model(completed), completed)
+        states.append(network.states["a"])
+    proof = Proof("asked", prove_reference(states[number], nonce))
+    assert network.server.hand_over(network.server.clients["a"], proof) == expected
+
+
+@pytest.mark.parametrize("replays", [False, True])
+def test_a_node_without_proof_continues_only_with_replays(replays):
+    network = Network(replays=replays)
+    network.send(train_model(0), 0)
+    assert network.server.hand_over(network.server.clients["a"], Proof()) == replays

@@ -1,0 +1,92 @@
+"""The new model is the weighted mean of the replies, however each array is sent."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.strategies import Compressed
+from tests.support.small_runs import Arrays, Overriding, app_of, record_of, train
+
+EXAMPLES = (1, 3, 6)
+#: Weights of both signs, to which no guarantee applies.
+WEIGHTS = np.resize(np.float32([1, -1]), 40) * np.linspace(2, 3, 40, dtype=np.float32)
+WITH_RESIDUALS = {"sum": (FedAvg, {}), "individual updates": (Overriding, {})}
+PATHS = WITH_RESIDUALS | {
+    "aggregated state": (FedAvg, {"feedback": "ef21"}),
+    "state per client": (FedAvg, {"feedback": "ef21", "memory": "per-node"}),
+}
+
+
+def aggregate(path, step, initial: Arrays, num_rounds=1, **settings) -> Arrays:
+    """Return the final model, if each update is cut to its largest entry."""
+    inner, own = PATHS[path]
+    strategy = Compressed(
+        inner(fraction_evaluate=0.0), "*: topk(k=1)", downlink=None, **own, **settings
+    )
+    result = train(
+        strategy,
+        app_of(step, n=EXAMPLES.__getitem__),
+        num_rounds=num_rounds,
+        num_nodes=len(EXAMPLES),
+        arrays=record_of(**initial),
+    )
+    return {name: array.numpy() for name, array in result.arrays.items()}
+
+
+def add_update(x: np.ndarray, place: int, size: float) -> np.ndarray:
+    """Change one entry by ``size``, and the others by so little that top-k drops it."""
+    return x + np.where(np.arange(len(x)) == place, size, 0.001).astype(x.dtype)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_compressed_exact_and_unchanged_arrays_are_averaged_by_examples(path):
+    exact = np.float32([[1, -2], [4, 8], [-3, 5]])
+    rare = np.float32([[20, -40], [10, 10], [10, 10]])  # only one client changes it
+
+    def step(arrays, client):
+        w = add_update(arrays["w"], client, 1.0 + client)
+        return arrays | {"w": w, "exact": exact[client], "rare": rare[client]}
+
+    initial = {"w": WEIGHTS, "frozen": -WEIGHTS, "exact": 2 * rare[1], "rare": rare[1]}
+    found = aggregate(path, step, initial, exact=["exact", "rare"])
+    expected = WEIGHTS.copy()
+    expected[:3] += [0.1 * 1, 0.3 * 2, 0.6 * 3]
+    np.testing.assert_allclose(found["w"], expected, rtol=1e-6)
+    np.testing.assert_allclose(found["frozen"], -WEIGHTS, rtol=1e-6)
+    np.testing.assert_allclose(found["exact"], np.average(exact, 0, EXAMPLES), 1e-6)
+    np.testing.assert_allclose(found["rare"], [11, 5], rtol=1e-6)
+
+
+@pytest.mark.parametrize("path", WITH_RESIDUALS)
+def test_corrected_entries_are_averaged_by_examples(path):
+    """Top-k drops the growth of some tiny variances, so the clients correct them."""
+    variances = np.outer([0.1, 0.2, 0.4], np.linspace(1, 2, 6))
+
+    def step(arrays, client):
+        w = add_update(arrays["w"], 0, 2.0 + client)
+        w[-6:] = variances[client]
+        return {"w": w}
+
+    initial = np.concatenate([WEIGHTS, np.full(6, 0.001, np.float32)])
+    expected = np.concatenate([WEIGHTS, np.average(variances, 0, EXAMPLES)])
+    expected[0] += 0.1 * 2 + 0.3 * 3 + 0.6 * 4
+    found = aggregate(path, step, {"w": initial})
+    np.testing.assert_allclose(found["w"], expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize("path", WITH_RESIDUALS)
+def test_a_residual_does_not_lengthen_a_clipped_update(path):
+    """Each update has norm 1. With its residual, the second entry would be over 1."""
+    updates = np.zeros((3, len(WEIGHTS)), np.float32)
+    updates[:, :2] = [[4 / 5, 3 / 5], [21 / 29, 20 / 29], [45 / 53, 28 / 53]]
+
+    def step(arrays, client):
+        return {"w": arrays["w"] + updates[client]}
+
+    expected = WEIGHTS.copy()
+    expected[0] += np.average(updates[:, 0], weights=EXAMPLES)  # in round 1
+    expected[1] += 1.0  # in round 2
+    found = aggregate(path, step, {"w": WEIGHTS}, num_rounds=2)
+    np.testing.assert_allclose(found["w"], expected, rtol=1e-5)

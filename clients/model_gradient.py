@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
@@ -32,10 +32,11 @@ def build_gradient_fn(
     """Return the ``gradient`` argument of `CompressionMod` or `CompressedClient`.
 
     The returned function loads the arrays into ``model``, and differentiates the loss
-    on the model's device, in its dtype and in its current training mode. Frozen layers
-    and buffers get no gradient. The function then restores the model's values and
-    modes, and the global random generators, so that all calls for one update see the
-    same shuffling and dropout. The ``grad`` attributes keep their values.
+    on the model's device, in its dtype and in its current training mode. Buffers get
+    no gradient. Neither do frozen layers, unless all exchanged layers are frozen. The
+    function then restores the model's values and modes, and the global random
+    generators, so that all calls for one update see the same shuffling and dropout. The
+    ``grad`` attributes keep their values.
 
     Parameters
     ----------
@@ -99,8 +100,11 @@ def _compute_gradients(
         _make_writable(model),
     ):
         tensors = match_tensors(model, arrays, names)
-        trainable = list(dict.fromkeys(x for x in tensors.values() if x.requires_grad))
-        with _fork_generators(model), _restore_model(model, tensors.values()):
+        with (
+            _fork_generators(model),
+            _restore_model(model, tensors.values()),
+            _select_trainable(tensors.values()) as trainable,
+        ):
             with torch.no_grad():
                 for name, x in tensors.items():
                     target = view_as_real(x)
@@ -162,23 +166,58 @@ def _differentiate_loss(
 ) -> Sequence[Tensor | None]:
     """Return the gradient of each parameter, and leave all ``grad`` attributes alone.
 
-    A custom autograd function may hide layers from ``autograd.grad``, as reentrant
-    checkpointing does. Only such a loss gets a full backward pass, since that pass also
-    differentiates the other parameters, and runs their hooks.
+    A custom autograd function may differentiate layers in a backward pass of its own,
+    which writes their gradients to ``grad``.
     """
     nodes = _collect_nodes(loss)
-    if not any(isinstance(node, BackwardCFunction) for node in nodes):
+    custom = [node for node in nodes if isinstance(node, BackwardCFunction)]
+    if not custom:
         return torch.autograd.grad(loss, parameters, allow_unused=True)
-    leaves = [node.variable for node in nodes if hasattr(node, "variable")]
-    before = {x: x.grad for x in chain(parameters, model.parameters(), leaves)}
+    leaves = {node.variable for node in nodes if hasattr(node, "variable")}
+    # Reentrant checkpointing refuses to run under autograd.grad.
+    is_checkpointed = any("checkpoint" in type(x).__name__.lower() for x in custom)
+    may_hide_parameters = not leaves.issuperset(parameters)
+    with _set_gradients_aside(chain(parameters, model.parameters(), leaves)):
+        if is_checkpointed or may_hide_parameters:
+            torch.autograd.backward(loss)  # a last resort: it runs the app's hooks
+        else:
+            gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+            for x, gradient in zip(parameters, gradients, strict=True):
+                if gradient is not None:
+                    x.grad = gradient if x.grad is None else x.grad + gradient
+        return [x.grad for x in parameters]
+
+
+@contextmanager
+def _set_gradients_aside(tensors: Iterable[Tensor]) -> Iterator[None]:
+    """Clear the ``grad`` attributes for a block, and restore them afterwards."""
+    before = {x: x.grad for x in tensors}
     try:
         for x in before:
             x.grad = None
-        torch.autograd.backward(loss)
-        return [x.grad for x in parameters]
+        yield
     finally:
         for x, gradient in before.items():
             x.grad = gradient
+
+
+@contextmanager
+def _select_trainable(tensors: Collection[Tensor]) -> Iterator[list[Tensor]]:
+    """Yield the trainable tensors; if there are none, unfreeze the parameters.
+
+    A client may train what it exchanges, and then freeze that to train its own part.
+    """
+    frozen = list[Tensor]()
+    if not any(x.requires_grad for x in tensors):
+        parameters = (x for x in tensors if isinstance(x, nn.Parameter))
+        frozen = [x for x in parameters if x.is_floating_point() or x.is_complex()]
+    try:
+        for x in frozen:
+            x.requires_grad = True
+        yield list(dict.fromkeys(x for x in tensors if x.requires_grad))
+    finally:
+        for x in frozen:
+            x.requires_grad = False
 
 
 def _collect_nodes(loss: Tensor) -> set[Any]:

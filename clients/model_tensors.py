@@ -88,7 +88,10 @@ def _list_candidates(
     is_list = any(name.isdigit() and name not in state for name in arrays)
     if is_list:
         trainable = [x for x in model.parameters() if x.requires_grad]
-        for order in state.values(), model.parameters(), trainable, adapter.values():
+        parts = [trainable, list(adapter.values())]
+        if len(adapter) >= len(trainable) and set(adapter.values()) != set(trainable):
+            parts.reverse()  # the trainable ones may be another adapter of these shapes
+        for order in state.values(), model.parameters(), *parts:
             yield _match_by_position(arrays, list(order))
     else:
         known = adapter | state
@@ -112,16 +115,15 @@ def _read_state(model: nn.Module) -> dict[str, Tensor]:
 def _read_adapter(model: nn.Module) -> dict[str, Tensor]:
     """Return the tensors of a peft adapter, named as by ``get_peft_model_state_dict``.
 
-    These names do not tell adapters apart, so the one that is being trained is chosen.
-    Among several, the first has precedence.
+    These names do not tell adapters apart. As in peft's functions, ``"default"`` is
+    chosen if it is in use, and otherwise the first adapter that is being trained.
     """
     peft = sys.modules.get("peft")  # an app with adapters has imported it
-    owner: Any = next((m for m in model.modules() if hasattr(m, "peft_config")), None)
-    if peft is None or owner is None:
+    if peft is None or (owner := _find_adapter_owner(peft, model)) is None:
         return {}
     state = _read_state(owner)
     tensors = set(state.values())
-    adapters = []
+    adapters = {}
     for adapter, config in owner.peft_config.items():
         # Embeddings keep their names, and peft would query the Hub about them.
         named = peft.get_peft_model_state_dict(
@@ -130,8 +132,40 @@ def _read_adapter(model: nn.Module) -> dict[str, Tensor]:
         if config.is_prompt_learning:  # peft returns a copy of the prompt
             prompt = f"prompt_encoder.{adapter}.embedding.weight"
             named["prompt_embeddings"] = state.get(prompt)
-        adapters.append({name: x for name, x in named.items() if x in tensors})
-    return max(filter(None, adapters), key=_compute_trainable_share, default={})
+        if found := {name: x for name, x in named.items() if x in tensors}:
+            adapters[adapter] = found
+    if "default" in adapters and _uses_default_adapter(peft, owner):
+        return adapters["default"]
+    return max(adapters.values(), key=_compute_trainable_share, default={})
+
+
+def _find_adapter_owner(peft: Any, model: nn.Module) -> Any:
+    """Return the outermost module with peft's table of adapters, or None.
+
+    An app may keep anything else under the name ``peft_config``.
+    """
+    tables = [m.peft_config for m in model.modules() if isinstance(m, peft.PeftModel)]
+    for module in model.modules():
+        table = getattr(module, "peft_config", None)
+        if tables:
+            is_owner = table is tables[0]
+        else:  # peft can also inject adapters into any module
+            configs = table.values() if isinstance(table, Mapping) else ()
+            is_owner = any(isinstance(x, peft.PeftConfig) for x in configs)
+        if is_owner:
+            return module
+    return None
+
+
+def _uses_default_adapter(peft: Any, module: nn.Module) -> bool:
+    """Return whether the adapter ``"default"`` is trainable or active."""
+    is_trainable = any(
+        x.requires_grad and "default" in name.split(".")
+        for name, x in module.named_parameters()
+    )
+    kinds = peft.PeftModel, peft.tuners.tuners_utils.BaseTunerLayer
+    layers: list[Any] = [x for x in module.modules() if isinstance(x, kinds)]
+    return is_trainable or any("default" in x.active_adapters for x in layers)
 
 
 def _compute_trainable_share(tensors: Mapping[str, Tensor]) -> float:

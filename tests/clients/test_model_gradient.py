@@ -211,6 +211,68 @@ def test_checkpointed_layers_have_gradients(index, is_reentrant):
     torch.testing.assert_close(found, {name: expected[name] for name in weights})
 
 
+class Double(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return 2 * x
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return 2 * gradient
+
+
+class Recompute(torch.autograd.Function):
+    """Hides a layer from the graph, and writes that layer's gradients to ``grad``."""
+
+    @staticmethod
+    def forward(ctx, layer, x, *parameters):
+        ctx.layer, ctx.x, ctx.count = layer, x.detach(), len(parameters)
+        return layer(x)
+
+    @staticmethod
+    @torch.enable_grad()
+    def backward(ctx, gradient):
+        ctx.layer(ctx.x.requires_grad_()).backward(gradient)
+        return None, ctx.x.grad, *[None] * ctx.count
+
+
+def test_a_custom_function_runs_no_hook_and_frees_no_other_graph():
+    model, steps = nn.Linear(6, 2), []
+    targets = nn.Linear(6, 2)(X).tanh()
+    expected = differentiate(model, lambda m: (2 * m(X) - targets.detach()).norm())
+    model.bias.register_post_accumulate_grad_hook(steps.append)
+
+    def distill(model, *_):
+        return (Double.apply(model(X)) - targets).norm()
+
+    for _ in range(2):
+        torch.testing.assert_close(call(model, model.state_dict(), distill), expected)
+    assert not steps
+
+
+@pytest.mark.parametrize("kind", ["hidden", "passed", "tied", "not exchanged"])
+def test_a_custom_function_may_differentiate_a_layer_itself(kind):
+    first = nn.Linear(6, 6)
+    model = nn.Sequential(first, first if kind == "tied" else nn.Linear(6, 6))
+    passed = list(model[1].parameters()) if kind == "passed" else []
+    arrays = (model[:1] if kind == "not exchanged" else model).state_dict()
+    found = call(
+        model, arrays, lambda m, *_: Recompute.apply(m[1], m[0](X), *passed).norm()
+    )
+    assert all(x.grad is None for x in model.parameters())
+    expected = differentiate(model, lambda m: m(X).norm())
+    torch.testing.assert_close(found, {name: expected[name] for name in arrays})
+
+
+def test_exchanged_layers_have_gradients_if_all_are_frozen():
+    model = Net()
+    expected = {"head.bias": differentiate(model)["head.bias"]}
+    model.head.requires_grad_(False)
+    found = call(model, {"head.bias": model.head.bias.clone(), "scale": model.scale})
+    torch.testing.assert_close(found, expected)
+    assert not model.head.bias.requires_grad
+
+
 def test_an_optimizer_in_the_backward_pass_takes_no_step():
     model, steps = Net(), []
     model.head.bias.register_post_accumulate_grad_hook(steps.append)

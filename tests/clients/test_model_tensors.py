@@ -120,3 +120,45 @@ def test_arrays_may_come_from_get_peft_model_state_dict(kind, form):
             x.data = x.grad  # so that peft names the gradients
     expected = dict(zip(keys, read_adapter().values(), strict=True))
     torch.testing.assert_close(found, expected)
+
+
+def build_lora_model(peft, *adapters):
+    config = peft.LoraConfig(r=2, target_modules=["0", "2"], init_lora_weights=False)
+    model = peft.get_peft_model(build_model(), config, adapters[0])
+    for adapter in adapters[1:]:
+        model.add_adapter(adapter, config)
+    return model
+
+
+def check_default_adapter(model, keys):
+    """Check that arrays with these keys get the gradients of the default adapter."""
+    tensors = [x for name, x in model.named_parameters() if ".default." in name]
+    arrays = {key: x.detach().clone() for key, x in zip(keys, tensors, strict=True)}
+    found = build_gradient_fn(model, compute_loss)(arrays, None, None)
+    expected = torch.autograd.grad(compute_loss(model.requires_grad_()), tensors)
+    torch.testing.assert_close(found, dict(zip(keys, expected, strict=True)))
+
+
+@pytest.mark.slow
+def test_a_module_may_have_its_own_attribute_peft_config():
+    peft = pytest.importorskip("peft")
+    config = peft.LoraConfig()
+    for value in config, None, "lora", {}, {"r": 2}, {"default": config}:
+        for is_list in True, False:
+            model = nn.Sequential(build_lora_model(peft, "default"))
+            model.peft_config = value
+            named = peft.get_peft_model_state_dict(model[0])
+            check_default_adapter(model, "0123" if is_list else named)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_list", [True, False])
+@pytest.mark.parametrize("trained", [".personal.", ".default.", ".lora_"])
+def test_the_default_adapter_has_precedence_while_it_is_in_use(trained, is_list):
+    peft = pytest.importorskip("peft")
+    model = build_lora_model(peft, "personal", "default")
+    model.base_model.set_adapter(["personal", "default"])
+    for name, x in model.named_parameters():
+        x.requires_grad = trained in name
+    named = peft.get_peft_model_state_dict(model)
+    check_default_adapter(model, "0123" if is_list else named)

@@ -20,7 +20,7 @@ from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
-from .request_mod import log_once
+from .run_log import log_once
 from .settings import AnyModel as AnyModel  # release 0.13 defined it here
 from .settings import InitialSetting, copy_to_record
 from .settings import KerasModel as KerasModel  # likewise

@@ -26,7 +26,7 @@ from fl_lowrank.types import Tensors
 from fl_lowrank.wire.refusals import Refusal
 from fl_lowrank.wire.requests import OFFERED_KEY, REQUEST_KEY
 
-from .request_mod import LEGACY_PARAMETERS
+from .legacy_parameters import LEGACY_PARAMETERS
 
 #: Key of a record in the Context of a client whose app has been given a model.
 _HAS_MODEL_KEY = f"{REQUEST_KEY}-has-model"

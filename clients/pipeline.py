@@ -1,8 +1,8 @@
 """The boundary between the mods and the modules that import PyTorch.
 
-A SuperNode starts a process for each message, and importing PyTorch takes seconds. What
-an app builds (`CompressionMod`, its settings and its storage) therefore reaches those
-modules only as attributes of this one, which imports each on first use.
+A SuperNode starts a process for each message, and importing PyTorch takes seconds. The
+mods therefore reach those modules only as attributes of this one, which imports each on
+first use.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from fl_lowrank.runtime.lazy_names import import_on_use
 if TYPE_CHECKING:
     from fl_lowrank.compat import servers as servers
     from fl_lowrank.compressors import plugins as plugins
-    from fl_lowrank.feedback_state.client import ClientState as ClientState
     from fl_lowrank.feedback_state.client import check_deadline as check_deadline
     from fl_lowrank.flower import coalescing as coalescing
     from fl_lowrank.runtime import default_device as default_device
@@ -23,16 +22,12 @@ if TYPE_CHECKING:
 
     from . import serving as serving
     from .importance import GradientFn as GradientFn
-    from .storage import state_format as state_format
-    from .storage.file_slot import FileSlot as FileSlot
-    from .storage.reference import ReferenceSlot as ReferenceSlot
 else:
     __getattr__ = import_on_use(
         __name__,
         {
             "servers": "fl_lowrank.compat.servers",
             "plugins": "fl_lowrank.compressors.plugins",
-            "ClientState": "fl_lowrank.feedback_state.client:ClientState",
             "check_deadline": "fl_lowrank.feedback_state.client:check_deadline",
             "coalescing": "fl_lowrank.flower.coalescing",
             "default_device": "fl_lowrank.runtime.default_device",
@@ -40,8 +35,5 @@ else:
             "Request": "fl_lowrank.wire.requests:Request",
             "serving": ".serving",
             "GradientFn": ".importance:GradientFn",
-            "state_format": ".storage.state_format",
-            "FileSlot": ".storage.file_slot:FileSlot",
-            "ReferenceSlot": ".storage.reference:ReferenceSlot",
         },
     )

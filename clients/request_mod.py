@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, MutableMapping
 from contextvars import ContextVar
 from functools import partial
 from itertools import chain, takewhile
 from logging import INFO, WARNING
 from threading import get_ident
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from flwr.app import (
-    ArrayRecord,
     ConfigRecord,
     Context,
     Error,
@@ -27,7 +25,6 @@ from fl_lowrank.flower.internals import (
     NUMPY,
     ClientAppCallable,
     ErrorCode,
-    is_deployed,
     is_secure_aggregation,
     log,
     running_mods,
@@ -36,12 +33,12 @@ from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.wire.keys import REFUSAL_KEY, REQUEST_KEY
 
 from . import overrides, pipeline
+from .legacy_parameters import LEGACY_PARAMETERS
+from .run_log import log_once, mark_logged
 from .storage import Home, client_key, home_of
 
 #: Whether an outer mod is serving a request.
 _is_serving = ContextVar("_is_serving", default=False)
-#: Calls the app's ``get_parameters``, while a mod serves a legacy message.
-LEGACY_PARAMETERS = ContextVar[Callable[[], ArrayRecord]]("LEGACY_PARAMETERS")
 _NO_REQUEST_WARNING = (
     "{}: so far the server does not request compression, so models are sent "
     "uncompressed. Either the server cannot compress for this client, and its log says "
@@ -62,11 +59,6 @@ _WARM_UP_CALLS = 2
 #: Records by which the messages of Flower's legacy API are recognized.
 LEGACY_MODEL_RECORDS = frozenset(("fitins.config", "evaluateins.config"))
 _LEGACY_RECORDS = LEGACY_MODEL_RECORDS | {"getpropertiesins.config"}
-#: Key of a record in a deployed client's Context. It maps each message that is
-#: logged once per run to the last run that logged it.
-_LOGGED_KEY = "fl-lowrank-told"
-#: The same map for simulations, whose clients share this process.
-_logged: dict[str, str] = {}
 
 
 class RequestMod(ABC):
@@ -139,7 +131,7 @@ class RequestMod(ABC):
             if request.purpose == pipeline.HELLO:
                 return self._register(message, context, request)
             # The server is wrapped, even if it has skipped the registration.
-            _mark_logged(context, self._no_request_warning)
+            mark_logged(context, self._no_request_warning)
             pipeline.plugins.require(request.plugins)
             if overrides.active.checks_deadlines:
                 pipeline.check_deadline(request)
@@ -185,7 +177,7 @@ class RequestMod(ABC):
                 log_once(context, WARNING, warning)
         elif not _has_weights(message):
             log_once(context, INFO, _SECURE_WITHOUT_MODEL.format(type(self).__name__))
-        elif _mark_logged(context, warning):
+        elif mark_logged(context, warning):
             log(INFO, "%s", warning + _SECURE_NEEDS)
 
     @property
@@ -238,7 +230,7 @@ class RequestMod(ABC):
         ours = takewhile(lambda mod: isinstance(mod, RequestMod), running_mods())
         comes_first = any(mod is self for mod in ours)
         # The server is wrapped, so suppress the warning about uncompressed messages.
-        _mark_logged(context, self._no_request_warning)
+        mark_logged(context, self._no_request_warning)
         if not comes_first:
             text = (
                 "%s: other mods come before it, so each array needs its own HTTP "
@@ -286,25 +278,4 @@ def _may_be_warm_up(message: Message, context: Context) -> bool:
     # A client of start_client has the node ID -1, and a thread of its own.
     client = get_ident() if context.node_id < 0 else context.node_id
     # Each call sets the first mark that is still free, until none is left.
-    return any(_mark_logged(context, f"{client} {i}") for i in range(_WARM_UP_CALLS))
-
-
-def log_once(context: Context, level: int, text: str) -> None:
-    """Log a message once per run."""
-    if _mark_logged(context, text):
-        log(level, "%s", text)
-
-
-def _mark_logged(context: Context, text: str) -> bool:
-    """Record that a message was logged in this run; return whether it is new.
-
-    A deployed client serves each message in a new process, so the record is kept in the
-    client's Context.
-    """
-    logged: MutableMapping[str, Any] = _logged
-    if is_deployed():
-        logged = context.state.config_records.setdefault(_LOGGED_KEY, ConfigRecord())
-    run = str(context.run_id)
-    is_new = logged.get(text) != run
-    logged[text] = run
-    return is_new
+    return any(mark_logged(context, f"{client} {i}") for i in range(_WARM_UP_CALLS))

@@ -38,6 +38,7 @@ from fl_lowrank.wire.requests import (
 from .device_codec import DeviceCodec, check_gpu
 from .importance import GradientFn, ImportanceUpdater
 from .initial_arrays import InitialArrays
+from .legacy_parameters import LEGACY_PARAMETERS
 from .model_delta import compute_update
 from .offered_parameters import (
     OfferedParameters,
@@ -46,7 +47,7 @@ from .offered_parameters import (
 )
 from .omitted_bits import load_omitted_bits, save_omitted_bits
 from .received_model import answer_nonce, has_reference, restore_model
-from .request_mod import LEGACY_PARAMETERS, log_once
+from .run_log import log_once
 from .settings import InitialSetting
 from .storage import Home, choose
 from .storage.file_slot import limit_reads

@@ -9,10 +9,17 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 
 import pytest
 
-from tests.support.sources import ROOT, imports, sources
+from tests.support.sources import (
+    ROOT,
+    imports,
+    list_dependencies,
+    list_library_modules,
+    sources,
+)
 
 #: What a package may import besides the standard library and, relatively, itself.
 PACKAGES: dict[str, set[str]] = {
@@ -149,6 +156,22 @@ def test_a_folder_of_the_server_imports_no_higher_one() -> None:
         higher = order[order.index(folder) + 1 if folder in order else 1 :]
         for path in (ROOT / "strategies" / folder).glob("*.py"):
             assert not [x for x in higher if f"from ..{x}" in path.read_text()], path
+
+
+def test_no_imports_form_a_cycle_even_through_lazy_names() -> None:
+    graph = {x: list_dependencies(x, with_lazy=True) for x in list_library_modules()}
+    assert "fl_lowrank.clients.serving" in graph["fl_lowrank.clients.pipeline"]
+    # Compressors decode each other's payloads through the table that lists them all.
+    assert "fl_lowrank.compressors.dense" in graph.pop("fl_lowrank.compressors.builtin")
+    TopologicalSorter(graph).prepare()  # raises CycleError, which names the modules
+
+
+def test_storage_imports_no_other_part_of_the_clients() -> None:
+    storage = "fl_lowrank.clients.storage"
+    for module in list_library_modules():
+        if module.startswith(storage):
+            for name in list_dependencies(module, with_lazy=True):
+                assert name.startswith(storage) or ".clients" not in name, module
 
 
 def test_simulations_do_not_import_the_papers_package() -> None:

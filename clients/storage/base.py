@@ -10,7 +10,7 @@ from flwr.app import Context
 
 from fl_lowrank.runtime.files import STATE_FOLDER_VARIABLE
 
-from .. import pipeline
+from . import lazy_types
 
 #: Node config key and environment variable that set the folder for client state.
 NODE_KEY = "fl-lowrank-memory-dir"
@@ -40,10 +40,10 @@ class Slot(ABC):
         The state as last saved; None if there is none, or if it is unreadable.
     """
 
-    memory: pipeline.ClientState | None
+    memory: lazy_types.ClientState | None
 
     @abstractmethod
-    def save(self, client_state: pipeline.ClientState) -> None:
+    def save(self, client_state: lazy_types.ClientState) -> None:
         """Replace the stored state atomically.
 
         When this method returns, the state is as durable as the backend allows. On a
@@ -57,7 +57,7 @@ class Home(ABC):
     """Base class of storage backends, which store a state for each client and run."""
 
     @abstractmethod
-    def peek(self, context: Context, fid: bytes) -> pipeline.ClientState | None:
+    def peek(self, context: Context, fid: bytes) -> lazy_types.ClientState | None:
         """Return the protocol state of a run without its tensors, and without locking.
 
         The result may be outdated by the time it is used. It serves only to skip local
@@ -70,7 +70,7 @@ class Home(ABC):
         """
 
     def commit_without_tensors(
-        self, context: Context, request: pipeline.Request, part: StateKind
+        self, context: Context, request: lazy_types.Request, part: StateKind
     ) -> bool:
         """Accept a request and commit the pending update, if that needs no tensors.
 

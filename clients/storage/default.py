@@ -17,7 +17,7 @@ from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.parsing.names import normalize_name
 from fl_lowrank.parsing.values import is_none, parse_path
 
-from .. import pipeline
+from . import lazy_types
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind
 from .cluster import ADVICE, check_shared, is_on_cluster
 from .file import FileHome
@@ -150,7 +150,7 @@ class ContextHome(Home):
         """Return whether the Context is free of other runs' state."""
         return all(run_id == fid for run_id in _list_stored_runs(context))
 
-    def peek(self, context: Context, fid: bytes) -> pipeline.ClientState | None:
+    def peek(self, context: Context, fid: bytes) -> lazy_types.ClientState | None:
         """Return the protocol state, reading only the header."""
         del fid
         return load_from_context(context, with_body=False)
@@ -167,21 +167,21 @@ class ContextHome(Home):
 
 @dataclass
 class _ContextSlot(Slot):
-    memory: pipeline.ClientState | None
+    memory: lazy_types.ClientState | None
     context: Context
     key: str
 
-    def save(self, client_state: pipeline.ClientState) -> None:
-        data = b"".join(
-            pipeline.state_format.serialize_state(client_state, has_checksum=False)
-        )
+    def save(self, client_state: lazy_types.ClientState) -> None:
+        from . import state_format  # imports PyTorch
+
+        data = b"".join(state_format.serialize_state(client_state, has_checksum=False))
         array = Array(dtype="uint8", shape=(len(data),), stype=_STYPE, data=data)
         self.context.state[self.key] = ArrayRecord({"memory": array})
 
 
 def load_from_context(
     context: Context, key: str = STATE_KEY, *, with_body: bool = True
-) -> pipeline.ClientState | None:
+) -> lazy_types.ClientState | None:
     """Return the state that a `ContextHome` stored in the Context, or None.
 
     ``with_body=False`` omits the tensors.
@@ -191,6 +191,8 @@ def load_from_context(
     WireError
         If the key holds other data.
     """
+    from . import state_format  # imports PyTorch
+
     record = context.state.get(key)
     if record is None:
         return None
@@ -202,9 +204,9 @@ def load_from_context(
         )
         raise WireError(msg)
     file = BytesIO(array.data)
-    head = pipeline.state_format.read_header(file)
+    head = state_format.read_header(file)
     return (
-        pipeline.state_format.read_body(head, file, has_checksum=False)
+        state_format.read_body(head, file, has_checksum=False)
         if with_body
         else head.client_state
     )

@@ -15,8 +15,7 @@ from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.parsing import values
 from fl_lowrank.runtime.system import user_state_folder
 
-from .. import pipeline
-from . import locked_files
+from . import lazy_types, locked_files
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind, client_key
 from .cleanup import (
     FOLDER,
@@ -104,25 +103,27 @@ class FileHome(Home):
         name = fid.hex() if part == "memory" else f"{fid.hex()}-{part}"
         return folder / f"{name}{MEMORY}"
 
-    def peek(self, context: Context, fid: bytes) -> pipeline.ClientState | None:
+    def peek(self, context: Context, fid: bytes) -> lazy_types.ClientState | None:
         """Return the protocol state without locking; see `Home.peek`."""
+        from .file_slot import FileSlot  # imports PyTorch
+
         path = self.path(context, fid)
         with self._require_usable_folder(fid):
             locked_files.make_folder(path.parent, durable=self.durable)
-        slot = pipeline.FileSlot(path, client_key(context), fid, self.durable)
+        slot = FileSlot(path, client_key(context), fid, self.durable)
         with suppress(WireError, OSError):
             head, _ = slot.read(with_body=False)
             return head.client_state
         return None
 
     def commit_without_tensors(
-        self, context: Context, request: pipeline.Request, part: StateKind
+        self, context: Context, request: lazy_types.Request, part: StateKind
     ) -> bool:
         """Read and write only a header; see `Home.commit_without_tensors`."""
+        from .file_slot import FileSlot  # imports PyTorch
+
         path = self.path(context, request.run_id, part)
-        slot = pipeline.FileSlot(
-            path, client_key(context), request.run_id, self.durable
-        )
+        slot = FileSlot(path, client_key(context), request.run_id, self.durable)
         lock = locked_files.locked(path.parent / LOCK, self.patience, required=False)
         # `open` reports what is wrong with the folder or the file.
         with suppress(WireError, OSError), lock:
@@ -134,14 +135,17 @@ class FileHome(Home):
         self, context: Context, fid: bytes, part: StateKind = "memory"
     ) -> Iterator[Slot]:
         """Open one part of a client's state while holding the client's lock."""
+        from .file_slot import FileSlot  # imports PyTorch
+        from .reference import ReferenceSlot  # imports PyTorch
+
         path, lock = self.path(context, fid, part), None
         with self._require_usable_folder(fid):
             lock = self._lock(path.parent)
         try:
-            slot: pipeline.FileSlot | pipeline.ReferenceSlot
-            slot = pipeline.FileSlot(path, client_key(context), fid, self.durable)
+            slot: FileSlot | ReferenceSlot
+            slot = FileSlot(path, client_key(context), fid, self.durable)
             if part == "reference":
-                slot = pipeline.ReferenceSlot(
+                slot = ReferenceSlot(
                     slot, fid, durable=self.durable, patience=self.patience
                 )
             # On a full disk there may be no lock, and cleaning up would not be safe.

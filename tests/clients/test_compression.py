@@ -18,7 +18,7 @@ from flwr.app import (
 )
 
 from fl_lowrank import ModelCodec
-from fl_lowrank.clients import request_mod
+from fl_lowrank.clients import run_log
 from fl_lowrank.clients.storage import client_key, default
 from fl_lowrank.feedback_state.client import (
     ClientState,
@@ -71,7 +71,7 @@ def test_a_message_without_a_request_passes_untouched() -> None:
 
 
 def test_server_without_compression_causes_one_warning() -> None:
-    request_mod._logged.clear()
+    run_log._logged.clear()
     client = Client()
     with logged() as lines:
         for _ in range(2):
@@ -82,7 +82,7 @@ def test_server_without_compression_causes_one_warning() -> None:
 
 
 def test_no_warning_after_the_server_has_requested_compression() -> None:
-    request_mod._logged.clear()
+    run_log._logged.clear()
     client = Client()
     with logged() as lines:
         client.serve()
@@ -97,7 +97,7 @@ def test_deployed_client_warns_once_per_run(
     client = Client()
     with logged() as lines:
         for run in (1, 1, 2, 2):
-            request_mod._logged.clear()  # each message has a new process
+            run_log._logged.clear()  # each message has a new process
             client.context.run_id = run
             client.answer(message(None, {"lr": 0.1}))
     assert ["are sent uncompressed" in line for line in lines] == [True, True]
@@ -115,7 +115,7 @@ class MomentsClient(Client):
 def test_unrequested_moments_are_not_sent(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    request_mod._logged.clear()
+    run_log._logged.clear()
     client = MomentsClient()
     for seq in (1, 2):
         answer = client.serve(request_id=(1, seq), protocol_version=2)

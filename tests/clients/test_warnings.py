@@ -18,7 +18,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.clients import CompressionMod, request_mod
+from fl_lowrank.clients import CompressionMod, run_log
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import partition_of, record_of
@@ -84,6 +84,6 @@ def test_warning_is_logged_only_if_compression_would_help(
 ) -> None:
     app = ClientApp(mods=[CompressionMod()])
     app.train()(echo)
-    monkeypatch.setattr(request_mod, "_logged", {})  # as in a new process
+    monkeypatch.setattr(run_log, "_logged", {})  # as in a new process
     serve(LoopbackGrid(app, 2))
     assert sum(WARNING in record.getMessage() for record in caplog.records) == count

@@ -177,7 +177,7 @@ def test_unwrapped_clients_participate_uncompressed(num_wrapped, caplog):
 
 
 def test_wrapped_clients_work_with_a_plain_server(caplog, monkeypatch):
-    monkeypatch.setattr("fl_lowrank.clients.request_mod._logged", {})
+    monkeypatch.setattr("fl_lowrank.clients.run_log._logged", {})
     model, _ = train(fedavg(), wrapped())
     assert distance(model, train(fedavg(), plain())[0]) < 1e-6
     assert caplog.text.count("Compressed(FedAvg())") == 1

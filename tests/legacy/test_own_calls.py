@@ -283,7 +283,7 @@ def test_an_error_of_the_wrapper_does_not_count_as_a_client_failure():
 
 
 def test_a_warm_up_gets_no_advice_to_wrap_the_server(caplog, monkeypatch):
-    monkeypatch.setattr("fl_lowrank.clients.request_mod._logged", {})
+    monkeypatch.setattr("fl_lowrank.clients.run_log._logged", {})
     proxies = wrapped()
     for proxy in proxies * 2:
         proxy.fit(FitIns(options()["initial_parameters"], {}), None, 0)

@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
 from flwr.compat.common import recorddict_compat as records
 
-from fl_lowrank.clients import CompressedClient, CompressionMod, request_mod
+from fl_lowrank.clients import CompressedClient, CompressionMod, run_log
 from tests.support.legacy_secure import (
     EXACT,
     ROUNDING,
@@ -31,7 +31,7 @@ from tests.support.legacy_secure import (
 @pytest.fixture(autouse=True)
 def _capture_all_advice(caplog, monkeypatch):
     caplog.set_level(logging.INFO, "flwr")
-    monkeypatch.setattr(request_mod, "_logged", {})
+    monkeypatch.setattr(run_log, "_logged", {})
 
 
 def list_speakers(caplog, words):

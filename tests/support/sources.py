@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ast
+import re
 from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+_LOCATION = re.compile(r"(fl_lowrank)?(\.\w+)+(:\w*)?")
 
 
 @cache
@@ -25,3 +28,39 @@ def imports(source: str) -> list[tuple[int, str, int]]:
 
 def sources(package: str) -> list[Path]:
     return sorted((ROOT / package).rglob("*.py"))
+
+
+@cache
+def list_library_modules() -> dict[str, Path]:
+    """Return the file of each module that a wheel installs, by its full name."""
+    modules = {}
+    for package in "fl_lowrank", "clients", "strategies", "compare":
+        prefix = "" if package == "fl_lowrank" else "fl_lowrank."
+        for path in sources(package):
+            name = ".".join(path.relative_to(ROOT).with_suffix("").parts)
+            modules[prefix + name.removesuffix(".__init__")] = path
+    return modules
+
+
+@cache
+def list_dependencies(module: str, *, with_lazy: bool) -> set[str]:
+    """Return the library's modules that a module imports when it is executed.
+
+    ``with_lazy`` adds the imports in functions and for type checkers, and the strings
+    that locate a lazy name.
+    """
+    modules = list_library_modules()
+    path = modules[module]
+    package = module if path.stem == "__init__" else module.rpartition(".")[0]
+    tree = ast.parse(path.read_text("utf-8"))
+    names = []
+    for node in ast.walk(tree) if with_lazy else tree.body:
+        if isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            source = resolve_name("." * node.level + (node.module or ""), package)
+            inner = [f"{source}.{alias.name}" for alias in node.names]
+            names += [name if name in modules else source for name in inner]
+        elif isinstance(node, ast.Constant) and _LOCATION.fullmatch(str(node.value)):
+            names.append(resolve_name(node.value.partition(":")[0], package))
+    return {name for name in names if name in modules and name != module}

@@ -1,0 +1,37 @@
+"""Logs a client's message once per run, even if each call has a new process."""
+
+from __future__ import annotations
+
+from collections.abc import MutableMapping
+from typing import Any
+
+from flwr.app import ConfigRecord, Context
+
+from fl_lowrank.flower.internals import is_deployed, log
+
+#: Key of a record in a deployed client's Context. It maps each message that is
+#: logged once per run to the last run that logged it.
+_LOGGED_KEY = "fl-lowrank-told"
+#: The same map for simulations, whose clients share this process.
+_logged: dict[str, str] = {}
+
+
+def log_once(context: Context, level: int, text: str) -> None:
+    """Log a message once per run."""
+    if mark_logged(context, text):
+        log(level, "%s", text)
+
+
+def mark_logged(context: Context, text: str) -> bool:
+    """Record that a message was logged in this run; return whether it is new.
+
+    A deployed client serves each message in a new process, so the record is kept in the
+    client's Context.
+    """
+    logged: MutableMapping[str, Any] = _logged
+    if is_deployed():
+        logged = context.state.config_records.setdefault(_LOGGED_KEY, ConfigRecord())
+    run = str(context.run_id)
+    is_new = logged.get(text) != run
+    logged[text] = run
+    return is_new

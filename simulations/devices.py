@@ -84,9 +84,14 @@ def _read_visible_gpus() -> str | None:
 
 def set_visible_gpus(names: Iterable[str]) -> None:
     """Hide all other GPUs from the processes that have not used a GPU yet."""
-    # On AMD's GPUs, Ray changes only one variable, and fails if the two then differ.
+    # Without a system ROCm, Ray assigns AMD's GPUs through CUDA's variable, which HIP's
+    # would override. Ray and PyTorch need HIP's only to select from ROCR's list.
+    variable = VISIBLE_GPUS
+    if "ROCR_VISIBLE_DEVICES" in os.environ:
+        variable = choose_gpu_variable()
     os.environ.pop(VISIBLE_GPUS, None)
-    os.environ[choose_gpu_variable()] = ",".join(names)
+    os.environ.pop(VISIBLE_AMD_GPUS, None)
+    os.environ[variable] = ",".join(names)
 
 
 def list_visible_gpus(count: int) -> list[str]:

@@ -168,6 +168,26 @@ def test_ray_sees_the_chosen_amd_gpus(
     assert os.environ == before
 
 
+@pytest.mark.parametrize(("listed", "expected"), [(None, [0, 1]), ("2,3", [2, 3])])
+def test_actors_use_different_gpus_with_a_rocm_wheel_alone(
+    listed, expected, have, monkeypatch
+):
+    # Without a system ROCm, Ray takes all GPUs for NVIDIA's.
+    accelerators = pytest.importorskip("ray._private.accelerators")
+    manager = accelerators.NvidiaGPUAcceleratorManager
+    monkeypatch.setattr(torch.version, "hip", "7.0")
+    monkeypatch.delenv(devices.VISIBLE_GPUS)
+    if listed:
+        monkeypatch.setenv(devices.VISIBLE_AMD_GPUS, listed)
+    have(Machine(8, [40 * GB, 40 * GB]))
+    used = []
+    with place_clients("auto").hide_other_gpus():
+        for gpu in manager.get_current_process_visible_accelerator_ids():
+            manager.set_current_process_visible_accelerator_ids([gpu])  # in an actor
+            used += torch.cuda._parse_visible_devices()
+    assert used == expected
+
+
 def test_the_variable_of_amd_does_not_select_gpus_of_nvidia(have, monkeypatch):
     monkeypatch.setattr(torch.version, "hip", None)
     monkeypatch.setattr("shutil.which", lambda name: name)

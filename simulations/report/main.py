@@ -24,7 +24,7 @@ from .baseline import SOURCE, baseline_of
 from .figures import write_figure, write_picture
 from .graph_report import draw, graph_table
 from .notes import notes
-from .summary import NUM_LAST, Summary, read_summaries
+from .summary import Summary, read_summaries
 from .tables import new_table
 
 _LEVEL = 0.9
@@ -120,7 +120,7 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
         has_clock = any(summary.hours[-1] for summary in summaries)
         unit = "Time" if has_clock else "Rounds"
         headers = ["Test\naccuracy", f"{unit} to\n{target:.0%} accuracy"]
-        caption = f"Test accuracy: mean of the last {NUM_LAST} evaluations"
+        caption = f"Test accuracy: {_describe_average(summaries)}"
     if any(len(summary.runs) > 1 for summary in summaries):
         caption += ", ± standard deviation over seeds"
     headers += ["Encoding and\ndecoding (s)", "Wall\ntime (s)"]
@@ -133,6 +133,16 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
             f"{summary.wall_seconds:.0f}" if summary.wall_seconds else "-",
         )
     return table
+
+
+def _describe_average(summaries: Sequence[Summary]) -> str:
+    """Say how many evaluations the accuracies average; short runs have fewer."""
+    counts = [summary.num_averaged for summary in summaries]
+    least, most = min(counts), max(counts)
+    if most == 1:
+        return "the last evaluation"
+    count = str(most) if least == most else f"{least} to {most}"
+    return f"mean of the last {count} evaluations"
 
 
 def _communication_table(summaries: Sequence[Summary]) -> Table:

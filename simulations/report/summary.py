@@ -14,7 +14,7 @@ from ..data import TEXTS
 from ..results import Round, RunFolder, read_names, uplink_label
 
 _ALONE = "."  # the folder holds a single run, which is named after its uplink
-#: The reported accuracy is the mean of this many final evaluations.
+#: The reported accuracy is the mean of up to this many final evaluations.
 NUM_LAST = 5
 
 
@@ -82,13 +82,18 @@ class Summary:
         return self._evaluations("loss").mean(axis=0)
 
     @property
+    def num_averaged(self) -> int:
+        """Number of evaluations in `last_accuracy`; round 0 is never among them."""
+        return min(len(self.evaluated_rounds) - 1, NUM_LAST)
+
+    @property
     def last_accuracy(self) -> float:
-        """Mean test accuracy over seeds and the last 5 evaluations."""
+        """Mean test accuracy over seeds and the last evaluations."""
         return float(self._last().mean())
 
     @property
     def last_accuracy_deviation(self) -> float | None:
-        """Standard deviation over seeds of the last 5 evaluations' mean."""
+        """Standard deviation over seeds of the last evaluations' mean."""
         return float(self._last().std(ddof=1)) if len(self.runs) > 1 else None
 
     @property
@@ -173,7 +178,7 @@ class Summary:
         return int(self.evaluated_rounds[reached[0]]) if len(reached) else None
 
     def _last(self) -> NDArray[np.float64]:
-        return self._evaluations("accuracy")[:, 1:][:, -NUM_LAST:].mean(axis=1)
+        return self._evaluations("accuracy")[:, -self.num_averaged :].mean(axis=1)
 
     def _evaluations(self, key: str) -> NDArray[np.float64]:
         return self._table(key)[:, self.evaluated_rounds]

@@ -38,6 +38,22 @@ def _write_run(
         )
 
 
+@pytest.mark.parametrize(
+    ("runs", "caption"),
+    [
+        ([[0.1, 0.2, 0.3, 0.4]], "mean of the last 3 evaluations"),
+        ([[0.1, None, None, 0.4]], "the last evaluation."),
+        ([[0.1] * 3, [0.1] * 9], "mean of the last 2 to 5 evaluations"),
+    ],
+)
+def test_the_caption_counts_the_averaged_evaluations(runs, caption, tmp_path) -> None:
+    for number, accuracies in enumerate(runs):
+        _write_run(tmp_path / str(number) / "seed-0", accuracies)
+    shown = io.StringIO()
+    write_report(tmp_path, Console(file=shown, width=100))
+    assert f"Test accuracy: {caption}" in " ".join(shown.getvalue().split())
+
+
 def test_summaries_aggregate_the_seeds_of_each_setting(tmp_path: Path) -> None:
     _write_run(tmp_path / "a" / "seed-0", [0.1, 0.4, 0.6, 0.8, 0.8, 0.8, 0.8])
     _write_run(tmp_path / "a" / "seed-1", [0.1, 0.4, 0.8, 0.9, 0.9, 0.9, 0.9])

@@ -31,3 +31,11 @@ def require_packages() -> None:
             "'.[simulations]' in the repository"
         )
         raise ImportError(msg)
+    # `python -m` prefers the files of the user's folder to installed packages.
+    for spec in filter(None, map(find_spec, PACKAGES)):
+        if spec.origin and spec.submodule_search_locations is None:
+            msg = (
+                f"simulations needs the package {spec.name}, but {spec.origin} hides "
+                "it: rename that file"
+            )
+            raise ImportError(msg)

@@ -55,12 +55,12 @@ def local_gradient(
     partition = PartitionInfo.of(context).partition
     server_round = cast(int, msg.content.config_records["config"]["server-round"])
     x, y = _samples(settings, context, held_out=False)
-    generator = torch.Generator()
-    generator.manual_seed(_seed(settings.seed, partition, server_round))
+    seed = _seed(settings.seed, partition, server_round)
+    generator = torch.Generator().manual_seed(seed)
     drawn = torch.randperm(len(y), generator=generator)[:_GRADIENT_SAMPLES]
     drawn = drawn.to(y.device)
     model = _model(settings, parameters)
-    return loss_gradient(model, x[drawn], y[drawn], settings.batch_size)
+    return loss_gradient(model, x[drawn], y[drawn], settings.batch_size, seed)
 
 
 def initial_arrays(context: Context) -> ArrayRecord:
@@ -151,25 +151,21 @@ def _samples(
     settings: Settings, context: Context, *, held_out: bool
 ) -> tuple[Tensor, Tensor]:
     held, used = _partition(settings.partitioning, PartitionInfo.of(context))
-    x, y = held if held_out else used
-    # Move the samples for each message, so that the GPU holds only the data of clients
-    # that are training.
+    indices = held if held_out else used
+    data = load_dataset(settings.dataset, settings.train_samples)
+    # Copy the samples for each message, so that RAM and GPU hold copies only for the
+    # clients that are training.
     device = select_device(settings.device)
-    return x.to(device), y.to(device)
+    return data.train_x[indices].to(device), data.train_y[indices].to(device)
 
 
 @functools.cache
-def _partition(
-    how: Partitioning, place: PartitionInfo
-) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    data = load_dataset(how.dataset, how.train_samples)
+def _partition(how: Partitioning, place: PartitionInfo) -> tuple[Tensor, Tensor]:
+    """Return the indices of a client's held-out samples and training samples."""
     parts = partition_dataset(how, place.num_partitions)
     indices = torch.from_numpy(parts[place.partition])
     held, used = indices.tensor_split([max(1, int(len(indices) * _HELD_OUT))])
-    return (
-        (data.train_x[held], data.train_y[held]),
-        (data.train_x[used], data.train_y[used]),
-    )
+    return held, used
 
 
 def _received_model(settings: Settings, msg: Message) -> nn.Module:

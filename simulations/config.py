@@ -26,13 +26,17 @@ from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
 
 from . import options
-from .data import NATURAL, PARTITIONS, Partitioning
+from .data import DATASETS, NATURAL, PARTITIONS, Partitioning
 from .devices import DEVICES
 from .errors import SimulationError
+from .models import MODELS
+from .sources import find_file
 from .task import TaskSettings
 from .training import OPTIMIZERS, PRECISIONS
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
+#: The keys that may name the user's own file or module.
+SOURCE_KEYS = ("dataset", "model")
 #: No number in the run config may exceed this, unless its option sets another limit.
 option = functools.partial(options.option, most=1e9)
 
@@ -80,6 +84,18 @@ class Settings(TaskSettings):
 
     named: ClassVar[str] = "run config: {}"
 
+    dataset: str = option(
+        TaskSettings.dataset,
+        "Name your own dataset as file.npz, file.py:function or module:function.",
+        choices=DATASETS,
+        allows_source=True,
+    )
+    model: str = option(
+        TaskSettings.model,
+        "Name your own model as file.py:Class or module:function.",
+        choices=MODELS,
+        allows_source=True,
+    )
     partition: str = option(
         "dirichlet",
         "How the data is partitioned among the clients; natural gives each client the "
@@ -281,8 +297,9 @@ class Settings(TaskSettings):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("out", "checkpoint"):
-            path = getattr(self, name)
+        paths = {key: str(find_file(getattr(self, key)) or "") for key in SOURCE_KEYS}
+        paths |= {"out": self.out, "checkpoint": self.checkpoint}
+        for name, path in paths.items():
             if path and not Path(path).is_absolute():
                 raise SimulationError(
                     f"run config: {name} must be an absolute path, found {path!r}; "

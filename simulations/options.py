@@ -17,6 +17,7 @@ from fl_lowrank.parsing import values
 from fl_lowrank.parsing.characters import unquoted
 
 from .errors import SimulationError, match_name
+from .sources import is_source
 
 _OUT = "out"
 
@@ -26,7 +27,8 @@ class Option:
     """A declared option.
 
     `key` is the field name with hyphens. A number must lie between `least` and `most`.
-    A string must be one of `choices`; without choices, `read` normalizes it.
+    A string must be one of `choices`; without choices, `read` normalizes it. With
+    `allows_source`, a string may also name the user's own file or module.
     """
 
     key: str
@@ -37,6 +39,7 @@ class Option:
     most: float
     choices: Collection[str]
     read: Callable[[str], str]
+    allows_source: bool
 
     def converted(self, value: Any, who: str) -> Any:
         """Convert user input to the option's type; `who` prefixes error messages."""
@@ -50,7 +53,7 @@ class Option:
                 raise SimulationError(f"{who}: {msg}")
             text = unquoted(str(value))
             if self.choices:
-                return match_name(self.choices, text, self.key)
+                return self._match_choice(text)
             return self.read(text)
         except CompressionError as error:
             why = str(error).removeprefix(f"{who}: ").removeprefix("spec: ")
@@ -63,12 +66,22 @@ class Option:
         """
         if self.kind is str:
             if self.choices and value not in self.choices:
-                match_name(self.choices, value, self.key)
+                self._match_choice(value)
         elif not self.least <= value <= self.most or not math.isfinite(value):
             wanted = f"from {self.least:g} to {self.most:g}"
             if self.most == math.inf:
                 wanted = f"at least {self.least:g}"
             raise SimulationError(f"{name} must be {wanted}, found {value!r}.")
+
+    def _match_choice(self, text: str) -> str:
+        if not self.allows_source:
+            return match_name(self.choices, text, self.key)
+        if is_source(text):
+            return text
+        try:
+            return match_name(self.choices, text, self.key)
+        except SimulationError as error:
+            raise SimulationError(f"{error} {self.help}") from error
 
 
 def option(
@@ -79,10 +92,11 @@ def option(
     most: float = math.inf,
     choices: Collection[str] = (),
     read: Callable[[str], str] = str,
+    allows_source: bool = False,
 ) -> Any:
     """Declare an option as a field of `Options`; `meaning` is its help text."""
     metadata = {"help": meaning, "least": least, "most": most}
-    metadata |= {"choices": choices, "read": read}
+    metadata |= {"choices": choices, "read": read, "allows_source": allows_source}
     return dataclasses.field(default=default, metadata=metadata)
 
 
@@ -139,7 +153,8 @@ def add_flags(
         if key != _OUT:
             description = one.help
             if one.choices:
-                description += f" One of {', '.join(one.choices)}."
+                start = "Built in are" if one.allows_source else "One of"
+                description += f" {start} {', '.join(one.choices)}."
             group.add_argument(
                 f"--{key}",
                 metavar=one.kind.__name__.upper(),

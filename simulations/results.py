@@ -41,6 +41,8 @@ _FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json")
 PLACE_SETTINGS = frozenset({"out", "checkpoint", "device"})
 #: Settings that may change on resume without making the rounds incomparable.
 DURATION_SETTINGS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict"})
+#: The key of the data's hash in config.json, and among the compared settings.
+DATA_HASH = "data_hash"
 
 Round = dict[str, Any]
 
@@ -77,6 +79,7 @@ class RunFolder:
         partition: dict[str, Any],
         first_round: float | None = None,
         arrays: Mapping[str, Sequence[int]] | None = None,
+        data_hash: str | None = None,
     ) -> None:
         """Write config.json and partition.json before the first round.
 
@@ -94,7 +97,12 @@ class RunFolder:
                 versions[name] = metadata.version(name)
         versions["fl-lowrank"] = fl_lowrank.__version__
         versions["python"] = platform.python_version()
-        config = {"run_config": settings.to_run_config(), "versions": versions}
+        config: dict[str, Any] = {
+            "run_config": settings.to_run_config(),
+            "versions": versions,
+        }
+        if data_hash is not None:
+            config[DATA_HASH] = data_hash
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
         if first_round is not None:
@@ -115,7 +123,7 @@ class RunFolder:
         before.pop("arrays", None)  # resuming cannot change the model's shapes
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)
         others = before["num_clients"] != partition.get("num_clients")
-        changes = changed_settings(before["run_config"], config["run_config"])
+        changes = changed_settings(stored_settings(before), stored_settings(config))
         if others or set(changes) - DURATION_SETTINGS:
             return {"since": first_round, "earlier": [*earlier, before]}
         return {"since": since, "earlier": earlier} if earlier else {}
@@ -222,13 +230,25 @@ def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
     return config
 
 
+def stored_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the run config of a config.json, with the data's hash if there is one."""
+    settings = dict(config["run_config"])
+    if DATA_HASH in config:
+        settings[DATA_HASH] = config[DATA_HASH]
+    return settings
+
+
 def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     """List the settings in which two runs differ.
 
     File paths, the device, and settings that only one of the runs has, are ignored.
+    The data's hash is listed only if no other setting explains its change.
     """
     shared = before.keys() & now.keys() - PLACE_SETTINGS
-    return sorted(key for key in shared if before[key] != now[key])
+    changed = {key for key in shared if before[key] != now[key]}
+    if changed & {"dataset", "train-samples"}:
+        changed.discard(DATA_HASH)
+    return sorted(changed)
 
 
 def uplink_label(uplink: str, preset: str) -> str:

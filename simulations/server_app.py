@@ -19,12 +19,13 @@ from . import require_packages
 from .client_failures import FailFastGrid
 from .config import Settings
 from .connecting import wait_for_clients
-from .data import Dataset, load_dataset, partition_dataset
+from .data import Dataset, hash_dataset, load_dataset, partition_dataset
 from .data import partition_statistics as statistics_of
 from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
 from .errors import SimulationError
 from .models import build_model
+from .preflight import check_task
 from .results import RunFolder, existing_checkpoint
 from .rounds import RoundRecorder, StoredProgress
 from .strategy import build_strategy
@@ -59,6 +60,8 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
 def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     random.seed(settings.seed)  # Flower's strategies sample nodes with `random`
     strategy = build_strategy(settings)
+    for line in check_task(settings):
+        logger.info("%s", line)
     data = load_dataset(settings.dataset, settings.train_samples)
     model = build_model(
         settings.model, data.sample_shape, data.num_classes, settings.seed
@@ -70,7 +73,8 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     statistics = _partition_statistics(num_clients, settings, data)
     first_round = None if done is None else done.round + 1
     shapes = {name: array.shape for name, array in initial.items()}
-    folder.write_start(settings, statistics, first_round, shapes)
+    data_hash = hash_dataset(settings.dataset, settings.train_samples)
+    folder.write_start(settings, statistics, first_round, shapes, data_hash)
     innermost = unwrap_grid(grid)
     clock = innermost if isinstance(innermost, TimedGrid) else None
     rounds = RoundRecorder(model, data, strategy, folder, settings, clock)

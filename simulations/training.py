@@ -17,17 +17,21 @@ from fl_lowrank.flower.internals import log
 
 from .devices import NO_GPU, find_cuda_problem
 from .errors import SimulationError, choose
+from .models import is_builtin
+from .seeding import seed_generators
 
 _EVALUATION_BATCH_SIZE = 256
 #: BatchNorm's error for one sample with a 1 x 1 feature map, as in a ResNet on digits.
-_SINGLE_VALUE = "Expected more than 1 value per channel"
+SINGLE_VALUE = "Expected more than 1 value per channel"
 
 PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
 
 @functools.cache
 def select_device(name: str = "auto") -> torch.device:
-    """Return the device for one of `DEVICES`, and make its kernels deterministic.
+    """Return the device for one of `DEVICES`, and make cuDNN deterministic.
+
+    Other CUDA kernels, such as those that add atomically, may still vary between runs.
 
     Raises
     ------
@@ -80,8 +84,8 @@ class SGD:
         if not self._velocities:  # created lazily, to match the parameters' layout
             self._velocities = [torch.zeros_like(p) for p in self._parameters]
         for p, v in zip(self._parameters, self._velocities, strict=True):
-            assert p.grad is not None
-            p.sub_(v.mul_(self._momentum).add_(p.grad), alpha=self._lr)
+            if p.grad is not None:  # frozen and unused parameters have none
+                p.sub_(v.mul_(self._momentum).add_(p.grad), alpha=self._lr)
 
 
 def adamw(model: nn.Module, lr: float) -> torch.optim.AdamW:
@@ -112,7 +116,7 @@ def train_locally(
 ) -> float:
     """Train a model in place with cross-entropy, and return the mean loss.
 
-    The batches depend only on the seed. A nonzero `steps` overrides `epochs`.
+    Batches and dropout depend only on the seed. A nonzero `steps` overrides `epochs`.
     `precision` is the dtype of matrix multiplications; parameters, sums and optimizer
     steps are always float32.
     """
@@ -120,20 +124,23 @@ def train_locally(
     model.train()
     losses = []
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
-    for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
-        batch = chosen.to(y.device)
-        try:
-            with autocast_to(precision, y.device):
-                loss = functional.cross_entropy(model(x[batch]), y[batch])
-        except ValueError as error:
-            if len(batch) < batch_size and _SINGLE_VALUE in str(error):
-                continue  # BatchNorm cannot train on an epoch's one leftover sample
-            raise
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        losses.append(loss.detach())
-    model.to(memory_format=torch.contiguous_format)
+    with seed_generators(seed):
+        for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
+            batch = chosen.to(y.device)
+            try:
+                with autocast_to(precision, y.device):
+                    logits = compute_logits(model, x[batch])
+                    loss = functional.cross_entropy(logits, y[batch])
+            except ValueError as error:
+                if len(batch) < batch_size and SINGLE_VALUE in str(error):
+                    continue  # BatchNorm cannot train on one leftover sample
+                raise
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            losses.append(loss.detach())
+    if is_builtin(model):
+        model.to(memory_format=torch.contiguous_format)
     return float(torch.stack(losses).mean())
 
 
@@ -145,31 +152,38 @@ def _batches(count: int, size: int, seed: int) -> Iterator[Tensor]:
 
 
 def loss_gradient(
-    model: nn.Module, x: Tensor, y: Tensor, batch_size: int | None = None
+    model: nn.Module, x: Tensor, y: Tensor, batch_size: int | None = None, seed: int = 0
 ) -> dict[str, Tensor]:
     """Return the gradient of the mean cross-entropy over all samples.
 
     The gradient is accumulated over batches of up to `batch_size` samples, so that it
     needs no more memory than a training step. The model is left in training mode.
+    Dropout depends only on the seed. Frozen and unused parameters get no gradient.
     """
     model.train()
     x = channels_last(model, x)
-    names, parameters = zip(*model.named_parameters(), strict=True)
-    totals = [torch.zeros_like(p) for p in parameters]
+    trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    parameters = list(trainable.values())
+    totals: dict[str, Tensor] = {}
     # Batches of equal size, with the two samples that BatchNorm may need.
     num_batches = math.ceil(len(y) / (batch_size or len(y)))
     num_batches = max(min(num_batches, len(y) // 2), 1)
-    for batch_x, batch_y in zip(
-        x.tensor_split(num_batches), y.tensor_split(num_batches), strict=True
-    ):
-        loss = functional.cross_entropy(model(batch_x), batch_y)
-        gradients = torch.autograd.grad(loss, parameters)
-        for total, gradient in zip(totals, gradients, strict=True):
-            total.add_(gradient, alpha=len(batch_y) / len(y))
-    return dict(zip(names, totals, strict=True))
+    batches = zip(x.tensor_split(num_batches), y.tensor_split(num_batches), strict=True)
+    with seed_generators(seed):
+        for batch_x, batch_y in batches:
+            loss = functional.cross_entropy(compute_logits(model, batch_x), batch_y)
+            gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+            for name, gradient in zip(trainable, gradients, strict=True):
+                if gradient is None:
+                    continue
+                if name not in totals:
+                    totals[name] = torch.zeros_like(trainable[name])
+                totals[name].add_(gradient, alpha=len(batch_y) / len(y))
+    return totals
 
 
 @torch.no_grad()
+@seed_generators(0)  # functional dropout may stay active in evaluation mode
 def evaluate(model: nn.Module, x: Tensor, y: Tensor) -> tuple[float, float]:
     """Return the mean cross-entropy and the accuracy."""
     model.eval()
@@ -178,10 +192,19 @@ def evaluate(model: nn.Module, x: Tensor, y: Tensor) -> tuple[float, float]:
     for batch_x, batch_y in zip(
         x.split(_EVALUATION_BATCH_SIZE), y.split(_EVALUATION_BATCH_SIZE), strict=True
     ):
-        logits = model(batch_x)
+        logits = compute_logits(model, batch_x)
         loss += float(functional.cross_entropy(logits, batch_y, reduction="sum"))
         correct += int((logits.argmax(dim=1) == batch_y).sum())
     return loss / y.numel(), correct / y.numel()
+
+
+def compute_logits(model: nn.Module, x: Tensor) -> Tensor:
+    """Call a model on a copy of a batch, which the model may change in place."""
+    output = model(x.clone())
+    logits: Tensor = getattr(output, "logits", output)  # as in GoogLeNet
+    if len(x) == 1 and isinstance(logits, Tensor) and logits.ndim == 1:
+        return logits[None]  # the model's `squeeze()` has removed the batch axis
+    return logits
 
 
 def autocast_to(precision: str, device: torch.device) -> torch.autocast:
@@ -194,9 +217,10 @@ def channels_last(model: nn.Module, x: Tensor) -> Tensor:
     """Convert a batch of images and the model to the channels-last memory format.
 
     Convolutions are then 1.4 times as fast on a CPU. The model is converted in place.
-    Inputs that are not images are returned unchanged.
+    Nothing changes if the inputs are not images, or if the model is not built in: its
+    code may call `view`, which fails in that format.
     """
-    if x.ndim != 4:
+    if x.ndim != 4 or not is_builtin(model):
         return x
     model.to(memory_format=torch.channels_last)
     return x.to(memory_format=torch.channels_last)

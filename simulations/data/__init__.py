@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .dataset import Dataset
-from .load import DATASETS, TEXTS, load_dataset
+from .load import DATASETS, TEXTS, hash_dataset, load_dataset
 from .partition import NATURAL, PARTITIONS, Partitioning, partition_dataset
 from .statistics import partition_statistics
 
@@ -14,6 +14,7 @@ __all__ = [
     "TEXTS",
     "Dataset",
     "Partitioning",
+    "hash_dataset",
     "load_dataset",
     "partition_dataset",
     "partition_statistics",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -21,7 +22,7 @@ class Dataset:
 
     In a text dataset the features are int64 too, and each character has a label.
     `owners` holds the ID of the person to whom each training sample belongs, if the
-    dataset has that information.
+    dataset has that information. `description` says how a custom dataset was read.
     """
 
     train_x: Tensor  # (n, *sample shape)
@@ -30,11 +31,21 @@ class Dataset:
     test_y: Tensor
     num_classes: int
     owners: Tensor | None = None  # (n,)
+    description: str = ""
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
         """Shape of one sample."""
         return tuple(self.train_x.shape[1:])
+
+    def compute_hash(self) -> str:
+        """Return the SHA-256 of the samples, labels and owners, with their shapes."""
+        digest = hashlib.sha256()
+        for x in self.train_x, self.train_y, self.test_x, self.test_y, self.owners:
+            if x is not None:
+                digest.update(repr(tuple(x.shape)).encode())
+                digest.update(x.contiguous().numpy().data)
+        return digest.hexdigest()
 
     def limited(self, train_samples: int) -> Dataset:
         """Return the dataset with a fixed random subset of its training samples.

@@ -6,7 +6,9 @@ import functools
 from collections.abc import Callable
 
 from ..errors import choose
+from ..sources import is_source
 from .cifar import load_cifar
+from .custom import load_custom_dataset
 from .dataset import Dataset
 from .digits import load_digits
 from .fashion_mnist import load_fashion_mnist
@@ -40,9 +42,17 @@ DATASETS: dict[str, Callable[[], Dataset]] = {
 # A Ray actor serves many clients in sequence; the cache makes it load the data once.
 @functools.cache
 def load_dataset(name: str, train_samples: int = 0) -> Dataset:
-    """Load a dataset by name; the result is cached per process.
+    """Load a dataset by name or source; the result is cached per process.
 
     ``train_samples=0`` keeps all samples. The tensors are shared, so do not modify
     them.
     """
+    if is_source(name):
+        return load_custom_dataset(name).limited(train_samples)
     return choose(DATASETS, name, "dataset")().limited(train_samples)
+
+
+@functools.cache
+def hash_dataset(name: str, train_samples: int) -> str:
+    """Return the hash of the data that `load_dataset` returns."""
+    return load_dataset(name, train_samples).compute_hash()

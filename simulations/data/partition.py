@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import SimulationError, choose
-from .load import load_dataset
+from .load import TEXTS, load_dataset
 
 if TYPE_CHECKING:
     from flwr_datasets.partitioner import Partitioner
@@ -132,7 +132,10 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
         return _by_owner(how.dataset, data.owners, num_clients, rng)
     make = choose(PARTITIONS, how.scheme, "partition")
     # The labels of a text are characters, so the owners serve as labels here.
-    labels = (data.train_y if data.owners is None else data.owners).numpy()
+    classes = data.owners if how.dataset in TEXTS else data.train_y
+    assert classes is not None
+    # The Dirichlet partitioner fails if a class between others has no training sample.
+    _, labels = np.unique(classes.numpy(), return_inverse=True)
     sizes = power_law_sizes(len(labels), num_clients, how.size_skew, rng)
     # Partitioners split a dataset in its stored order, so shuffle it first.
     order = rng.permutation(len(labels))
@@ -152,6 +155,11 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
     return tuple(parts)
 
 
+def count_usable_owners(owners: Tensor) -> int:
+    """Return the number of owners that have enough samples to be a client."""
+    return int((owners.bincount() >= MIN_PARTITION_SIZE).sum())
+
+
 def _by_owner(
     name: str, owners: Tensor | None, num_clients: int, rng: np.random.Generator
 ) -> tuple[Indices, ...]:
@@ -159,10 +167,11 @@ def _by_owner(
     if owners is None:
         raise SimulationError(
             f"partition {NATURAL!r}: {name} has no owner IDs for its samples: choose "
-            f"one of {', '.join(PARTITIONS)}."
+            f"one of {', '.join(PARTITIONS)}, or name a function that returns the "
+            "owners as its third value."
         )
     counts = np.bincount(owners.numpy())
-    enough = int((counts >= MIN_PARTITION_SIZE).sum())
+    enough = count_usable_owners(owners)
     if num_clients > enough:
         raise SimulationError(
             f"partition {NATURAL!r}: {enough} owners in {name} have at least "

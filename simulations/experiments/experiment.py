@@ -10,8 +10,9 @@ from typing import Any
 from fl_lowrank.defaults import AUTO
 
 from ..command import check_overrides
-from ..config import Settings, default_run_config
+from ..config import SOURCE_KEYS, Settings, default_run_config
 from ..results import folder_name, uplink_label
+from ..sources import make_absolute
 
 
 @dataclass(frozen=True)
@@ -94,7 +95,8 @@ class Experiment:
             setting = name or uplink_label(str(config["uplink"]), str(config["preset"]))
             if setting not in folders:
                 folders[setting] = _new_folder(setting, folders.values())
-            settings = Settings.from_run_config(config)
+            sources = {key: make_absolute(config[key]) for key in SOURCE_KEYS}
+            settings = Settings.from_run_config(config | sources)
             run = f"{folders[setting]}/seed-{settings.seed}"
             found.append(Run(run, setting, clients, settings))
         return found

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .table import MODELS, build_model
+from .table import MODELS, build_model, is_builtin
 
-__all__ = ["MODELS", "build_model"]
+__all__ = ["MODELS", "build_model", "is_builtin"]

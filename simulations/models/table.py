@@ -8,6 +8,8 @@ import torch
 from torch import nn
 
 from ..errors import SimulationError, choose
+from ..sources import is_source
+from .custom import build_custom_model
 from .residual import Residual
 from .sequential import Convolution, Sequential
 from .transformer import Transformer
@@ -26,6 +28,8 @@ class Architecture(Protocol):
         ...
 
 
+#: An attribute that marks the models of `MODELS`, and their copies.
+_BUILTIN_MARK = "is_simulations_builtin"
 _DIGITS_CONVOLUTIONS = (Convolution(16, 3), Convolution(32, 3, pool=True))
 
 MODELS: dict[str, Architecture] = {
@@ -47,16 +51,25 @@ MODELS: dict[str, Architecture] = {
 def build_model(
     name: str, input_shape: tuple[int, ...], num_classes: int, seed: int
 ) -> nn.Module:
-    """Build a model by name, with initial weights that depend only on the seed.
+    """Build a model by name or source; its initial weights depend only on the seed.
 
     `input_shape` is (channels, height, width), or (features,) for `logistic`.
     """
+    if is_source(name):
+        return build_custom_model(name, input_shape, num_classes, seed)
     architecture = choose(MODELS, name, "model")
     if architecture.needs_images and len(input_shape) != 3:
         raise SimulationError(
             f"model {name!r} expects images (channels, height, width), found samples "
-            f"of shape {tuple(input_shape)}: choose model 'logistic'."
+            f"of shape {tuple(input_shape)}: choose model 'logistic' or 'mlp'."
         )
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        return architecture.build(input_shape, num_classes)
+        model = architecture.build(input_shape, num_classes)
+    setattr(model, _BUILTIN_MARK, True)
+    return model
+
+
+def is_builtin(model: nn.Module) -> bool:
+    """Return whether `build_model` has built a model from `MODELS`."""
+    return hasattr(model, _BUILTIN_MARK)

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ..results import DURATION_SETTINGS, changed_settings
+from ..results import DURATION_SETTINGS, changed_settings, stored_settings
 from .summary import Summary
 
 #: Settings that define the task. Runs that differ in one are not comparable.
@@ -84,7 +84,7 @@ def _changes(summary: Summary) -> Iterator[str]:
         dict(summary.config) | {"num_clients": summary.num_clients},
     ]
     for before, now in itertools.pairwise(parts):
-        old, new = before["run_config"], now["run_config"]
+        old, new = stored_settings(before), stored_settings(now)
         descriptions = [
             f"{key} {old[key]!r}, now {new[key]!r}"
             for key in changed_settings(old, new)

@@ -25,11 +25,14 @@ from fl_lowrank.parsing.names import find
 
 from ..command import FREE, add_folder_flags, output_folder
 from ..config import Settings, find_key
+from ..data import NATURAL, load_dataset
+from ..data.partition import count_usable_owners
 from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
 from ..main import COMMANDS, PAPERS
 from ..options import add_flags, given_flags
 from ..results import RunFolder, predates_auto
+from ..sources import is_source
 from ..strategy import build_strategy
 from .cluster import check_cluster
 from .gpus import Placement, place_clients
@@ -93,6 +96,8 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
         experiment = replace(experiment, settings=settings)
         overrides = _read_as_before_auto(overrides)
     runs = experiment.runs(overrides, found.num_clients)
+    if found.num_clients is None:
+        runs = _with_client_per_owner(runs)
     if len(runs) > 1 and any(run.settings.checkpoint for run in runs):
         raise SimulationError(
             f"run config: a checkpoint belongs to one run, found {len(runs)} runs; "
@@ -122,6 +127,20 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
         ray_address=found.ray_address,
         resume=found.resume,
     )
+
+
+def _with_client_per_owner(runs: list[Run]) -> list[Run]:
+    """Take the number of clients from a custom dataset with the natural partition.
+
+    All runs get that number, so that they remain comparable.
+    """
+    counts = []
+    for settings in (run.settings for run in runs):
+        if settings.partition == NATURAL and is_source(settings.dataset):
+            owners = load_dataset(settings.dataset, settings.train_samples).owners
+            if owners is not None and (count := count_usable_owners(owners)):
+                counts.append(count)
+    return [replace(run, num_clients=min(counts)) for run in runs] if counts else runs
 
 
 #: The defaults of all releases, by setting; the last one is the current default.
@@ -217,7 +236,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--num-clients",
         type=command.parse_int,
-        help="number of clients (default: set by the experiment)",
+        help="number of clients (default: set by the experiment, or with the natural "
+        "partition of your own dataset one for each owner)",
     )
     parser.add_argument(
         "--seeds",

@@ -11,6 +11,7 @@ from fl_lowrank.runtime.files import STATE_FOLDER_VARIABLE
 
 from ..data.dataset import DATA_VARIABLE
 from ..errors import SimulationError
+from ..sources import START_FOLDER_VARIABLE
 
 #: Without this setting, Ray hides the GPU from clients that reserve no share of it.
 SHOW_GPUS = {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
@@ -42,7 +43,7 @@ def cluster_environment(address: str) -> dict[str, str]:
     A cluster's workers inherit the environment of ``ray start``, so the variables that
     clients read are passed in the configuration of Ray's job.
     """
-    names = (DATA_VARIABLE, STATE_FOLDER_VARIABLE, MODULES)
+    names = (DATA_VARIABLE, STATE_FOLDER_VARIABLE, START_FOLDER_VARIABLE, MODULES)
     passed = {name: os.environ[name] for name in names if os.environ.get(name)}
     job = {"runtime_env": {"env_vars": passed | SHOW_GPUS}}
     return {"RAY_ADDRESS": address, "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps(job)}

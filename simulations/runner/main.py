@@ -13,13 +13,16 @@ from rich.console import Console
 
 from ..command import run_command
 from ..config import Settings, default_run_config
-from ..data import load_dataset
+from ..data import hash_dataset
+from ..data.custom import share_datasets
 from ..data.dataset import DATA_VARIABLE, data_folder
 from ..data.partition import share_partitions
 from ..errors import SimulationError
 from ..experiments import Run
+from ..preflight import check_task
 from ..report.main import write_report
-from ..results import RunFolder, write_names
+from ..results import DATA_HASH, RunFolder, write_names
+from ..sources import share_start_folder
 from .arguments import Arguments, read_arguments
 from .flower import run_with_flower
 from .gpus import Placement
@@ -34,7 +37,8 @@ _CHECKPOINT = "run.ckpt"
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the requested experiment; return 0 only if every run completed."""
-    return run_command(lambda: _run(read_arguments(argv), Console()))
+    with share_start_folder():
+        return run_command(lambda: _run(read_arguments(argv), Console()))
 
 
 def _run(arguments: Arguments, console: Console) -> None:
@@ -48,12 +52,11 @@ def _run(arguments: Arguments, console: Console) -> None:
         _with_folder(run, root if alone else root / run.name, alone=alone)
         for run in arguments.runs
     ]
-    asked = [(run, _asked(run)) for run in runs]
+    asked = [(run, _asked(run, resume=arguments.resume)) for run in runs]
     left = runs_to_do(
         asked, root, _with_defaults, arguments.compared, resume=arguments.resume
     )
-    for dataset in {run.settings.dataset for run in left}:
-        load_dataset(dataset)  # fail now if data is missing, not when clients start
+    _check_tasks(left, console)
     for run in left:
         Path(run.settings.out).mkdir(parents=True, exist_ok=True)
     if not alone:
@@ -68,10 +71,28 @@ def _run(arguments: Arguments, console: Console) -> None:
         left = [_with_device(run, arguments) for run in left]
         federated = [run for run in left if not run.settings.decentralised]
         wanted = [(run.settings.partitioning, run.num_clients) for run in federated]
-        with share_partitions(wanted), _widest_placement(arguments).hide_other_gpus():
+        with (
+            share_partitions(wanted),
+            share_datasets(run.settings.dataset for run in federated),
+            _widest_placement(arguments).hide_other_gpus(),
+        ):
             ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
     console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
+
+
+def _check_tasks(runs: Sequence[Run], console: Console) -> None:
+    """Fail now if data are missing or a model does not fit, not when clients start."""
+    tasks = {
+        (x.dataset, x.train_samples, x.model, x.batch_size): x
+        for x in (run.settings for run in runs)
+    }
+    announced = set()
+    for settings in tasks.values():
+        for line in check_task(settings):
+            if line not in announced:
+                _announce(line, console)
+                announced.add(line)
 
 
 def _announce(text: str, console: Console) -> None:
@@ -118,8 +139,12 @@ def _with_folder(run: Run, folder: Path, *, alone: bool) -> Run:
     return dataclasses.replace(run, settings=settings)
 
 
-def _asked(run: Run) -> RequestedRun:
+def _asked(run: Run, *, resume: bool) -> RequestedRun:
     settings = run.settings.to_run_config() | {NUM_CLIENTS: run.num_clients}
+    if resume:
+        settings[DATA_HASH] = hash_dataset(
+            run.settings.dataset, run.settings.train_samples
+        )
     last = {"round": run.settings.num_rounds}
     return RequestedRun(Path(run.settings.out), settings, last)
 
@@ -180,4 +205,4 @@ ENGINES = {"flower": _with_flower, "loopback": _with_loopback}
 
 def _title(run: Run, root: Path) -> str:
     alone = Path(run.settings.out) == root
-    return run.settings.dataset if alone else run.name
+    return os.path.basename(run.settings.dataset) if alone else run.name

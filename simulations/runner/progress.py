@@ -44,7 +44,7 @@ class Display:
     def __init__(self, console: Console) -> None:
         self._console = console
         self._progress = Progress(
-            TextColumn("{task.description}"),
+            TextColumn("{task.description}", markup=False),
             BarColumn(),
             TextColumn("round {task.completed}/{task.total}"),
             TextColumn("{task.fields[numbers]}"),

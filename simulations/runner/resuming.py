@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from ..command import check_unused
 from ..errors import SimulationError
-from ..results import RunFolder, changed_settings
+from ..results import RunFolder, changed_settings, stored_settings
 
 AnyRun = TypeVar("AnyRun")
 
@@ -26,7 +26,7 @@ class RequestedRun:
     folder : Path
         The folder of the run's results.
     settings : Mapping[str, Any]
-        The run config, including `NUM_CLIENTS`.
+        The run config, including `NUM_CLIENTS` and the data's hash.
     last : Mapping[str, float]
         Values by key of rounds.jsonl. The run is complete once a round reaches any of
         them.
@@ -127,7 +127,8 @@ def incomplete(
 def _settings_in(
     folder: RunFolder, read: Callable[[Mapping[str, Any]], Mapping[str, Any]]
 ) -> dict[str, Any]:
-    found = dict(read((folder.read("config.json") or {})["run_config"]))
+    config = folder.read("config.json") or {}
+    found = stored_settings(config | {"run_config": read(config["run_config"])})
     partition = folder.read("partition.json") or {}
     if "num_clients" in partition:
         found[NUM_CLIENTS] = partition["num_clients"]

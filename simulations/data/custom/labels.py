@@ -1,0 +1,114 @@
+"""Number the classes and the owners from 0."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ...errors import SimulationError
+from .raw import Array, Split
+
+_MAX_NAMED = 10
+
+
+def convert_labels(
+    train: Split, test: Split, notes: list[str]
+) -> tuple[Tensor, Tensor, int]:
+    """Return the training and test labels and the number of classes; note changes.
+
+    Both sets are numbered together, in sorted order, because either may lack a class.
+    """
+    train_y, test_y = _read_classes(train), _read_classes(test)
+    widths = train.labels[0].size, test.labels[0].size
+    if min(widths) > 1 and widths[0] != widths[1]:
+        raise SimulationError(
+            f"expected one-hot labels of one width, found {widths[0]} in the training "
+            f"set and {widths[1]} in the test set; encode both sets together."
+        )
+    trained, tested = set(train_y.tolist()), set(test_y.tolist())
+    if len(trained) < 2:
+        raise SimulationError(
+            f"expected at least two classes in the {train.name}, found only the label "
+            f"{_format_classes(train_y)}."
+        )
+    if trained.isdisjoint(tested):
+        raise SimulationError(
+            f"expected the training set's labels ({_format_classes(train_y)}) in the "
+            f"test set, found {_format_classes(test_y)}; label both in the same way."
+        )
+    classes, numbers = np.unique(np.concatenate([train_y, test_y]), return_inverse=True)
+    if train.labels.ndim > 1:
+        form = "one-hot rows" if widths[0] > 1 else "a column"
+        notes.append(f"labels read from {form}")
+    if classes.tolist() != list(range(len(classes))):
+        notes.append(f"labels {_format_classes(classes)} numbered from 0")
+    if unseen := list(tested - trained):
+        notes.append(f"no training sample has {_format_classes(np.array(unseen))}")
+    y = torch.from_numpy(numbers.astype(np.int64))
+    return y[: len(train_y)], y[len(train_y) :], len(classes)
+
+
+def convert_owners(owners: Array, num_samples: int, notes: list[str]) -> Tensor:
+    """Return the number of each training sample's owner, and note how many exist."""
+    if owners.shape not in ((num_samples,), (num_samples, 1)):
+        raise SimulationError(
+            f"unequal lengths: expected an owner for each of {num_samples} training "
+            f"samples, found owners of shape {owners.shape}."
+        )
+    _check_values("owners", owners)
+    names, numbers = np.unique(owners.ravel(), return_inverse=True)
+    sizes = np.bincount(numbers)
+    notes.append(
+        f"{len(names):,} owners with {sizes.min():,} to {sizes.max():,} samples"
+    )
+    return torch.from_numpy(numbers.astype(np.int64))
+
+
+def _read_classes(split: Split) -> Array:
+    """Return one integer or string for each sample."""
+    y, what = split.labels, f"labels of the {split.name}"
+    _check_values(what, y)
+    if y.size != len(y):
+        if not _is_one_hot(y):
+            raise SimulationError(
+                f"expected the {what} to be one class per sample, found shape "
+                f"{y.shape} with rows that are not one-hot; for multi-label or other "
+                "tasks, use `fl-lowrank compare` on your own app."
+            )
+        return y.argmax(axis=1)
+    y = y.ravel()
+    if y.dtype.kind == "S":
+        return np.char.decode(y, "utf-8", "backslashreplace")
+    if y.dtype.kind == "f" and len(fractions := y[y != y.round()]):
+        raise SimulationError(
+            f"expected the {what} to be classes, as integers or text, found "
+            f"{fractions[0]:g}; for regression, use `fl-lowrank compare` on your own "
+            "app."
+        )
+    return y if y.dtype.kind == "U" else y.astype(np.int64)
+
+
+def _is_one_hot(y: Array) -> bool:
+    if y.ndim != 2 or y.dtype.kind in "SU":
+        return False
+    return bool((np.count_nonzero(y, axis=1) == 1).all() and (y.max(axis=1) == 1).all())
+
+
+def _check_values(what: str, values: Array) -> None:
+    if values.dtype.kind not in "buifSU":
+        raise SimulationError(
+            f"expected the {what} to be numbers or text, found dtype {values.dtype}."
+        )
+    if values.dtype.kind == "f" and not np.isfinite(values).all():
+        index = np.argwhere(~np.isfinite(values))[0, 0]
+        raise SimulationError(
+            f"expected finite {what}, found NaN or infinity at index {index}; remove "
+            "such samples."
+        )
+
+
+def _format_classes(labels: Array) -> str:
+    classes = np.unique(labels).tolist()
+    more = ", ..." if len(classes) > _MAX_NAMED else ""
+    return ", ".join(map(repr, classes[:_MAX_NAMED])) + more

@@ -1,0 +1,57 @@
+"""Data as the user has saved them, and the RAM that reading them takes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from numpy.typing import NDArray
+
+from ...errors import SimulationError
+
+Array = NDArray[Any]
+_FLOAT32_BYTES = 4
+
+
+@dataclass(frozen=True)
+class Split:
+    """The training set or the test set, before any conversion.
+
+    `name` stands for the set in messages. `has_tensors` says that the samples were
+    PyTorch tensors, whose channels come first by convention.
+    """
+
+    name: str
+    samples: Array
+    labels: Array
+    has_tensors: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.samples.ndim or not self.samples.size:
+            raise SimulationError(f"expected samples in the {self.name}, found none.")
+        if self.samples.shape[:1] != self.labels.shape[:1]:
+            raise SimulationError(
+                f"the {self.name} has unequal lengths: expected a label for each of "
+                f"{len(self.samples)} samples, found labels of shape "
+                f"{self.labels.shape}."
+            )
+
+
+class RamBudget:
+    """Counts the RAM for a dataset's arrays before they are read."""
+
+    def __init__(self) -> None:
+        import psutil  # `require_packages` has not run when this module is imported
+
+        self._available = psutil.virtual_memory().available
+        self._needed = 0
+
+    def reserve(self, num_values: int, itemsize: int) -> None:
+        """Count values and their float32 copy; raise if they exceed the free RAM."""
+        self._needed += num_values * (itemsize + _FLOAT32_BYTES)
+        if self._needed > self._available:
+            raise SimulationError(
+                f"reading the samples takes at least {self._needed / 1e9:,.1f} GB of "
+                f"RAM, but {self._available / 1e9:,.1f} GB are available; supply fewer "
+                "or smaller samples, since all are held in memory as float32."
+            )

@@ -1,0 +1,179 @@
+"""Locate, import and run the source of a custom dataset or model.
+
+A *source* is written as ``module:name``, ``file.py:name`` or ``file.npz``.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager, suppress
+from importlib import import_module, util
+from pathlib import Path
+from sysconfig import get_path
+from types import ModuleType
+from typing import Any
+
+from .errors import SimulationError
+from .seeding import seed_generators
+
+#: Tells Flower's processes in which folder the user has started the command.
+START_FOLDER_VARIABLE = "FL_LOWRANK_START_FOLDER"
+
+
+def is_npz(text: str) -> bool:
+    """Return whether a setting names an NPZ file."""
+    return text.lower().endswith(".npz")
+
+
+def is_source(text: str) -> bool:
+    """Return whether a setting names a source, and not a built-in dataset or model."""
+    return ":" in text or text.lower().endswith((".npz", ".py"))
+
+
+def find_file(source: str) -> Path | None:
+    """Return the path in a source; None for a module or a built-in name."""
+    location, _ = _split(source)
+    is_file = location.lower().endswith((".npz", ".py"))
+    return Path(os.path.expanduser(location)) if is_file else None
+
+
+def make_absolute(source: str) -> str:
+    """Make the path in a source absolute, if there is one."""
+    path, name = find_file(source), _split(source)[1]
+    if path is None:
+        return source
+    return os.path.abspath(path) + (f":{name}" if name else "")
+
+
+def _split(source: str) -> tuple[str, str]:
+    """Return the file or module, and the name in it; a path may contain colons."""
+    location, colon, name = source.rpartition(":")
+    if colon and not source.lower().endswith((".npz", ".py")):
+        return location, name
+    return source, ""
+
+
+@contextmanager
+def share_start_folder() -> Iterator[None]:
+    """Run the user's code in the current folder, also in child processes."""
+    os.environ[START_FOLDER_VARIABLE] = os.getcwd()
+    try:
+        yield
+    finally:
+        del os.environ[START_FOLDER_VARIABLE]
+
+
+@contextmanager
+def open_source(setting: str, source: str, seed: int) -> Iterator[Callable[..., Any]]:
+    """Import a function or class, for a block that calls it.
+
+    The block is seeded and runs in the user's folder, so that every process gets the
+    same result. Its exceptions are explained as in `explain_errors`.
+    """
+    with explain_errors(setting, source), chdir(_choose_folder(source)):
+        _extend_import_path(Path.cwd())
+        # Seeded separately, since only a process's first import runs the module.
+        with seed_generators(0):
+            function = _import_callable(source)
+        with seed_generators(seed):
+            yield function
+
+
+@contextmanager
+def explain_errors(setting: str, source: str) -> Iterator[None]:
+    """Turn a block's exceptions into a `SimulationError` that names the source."""
+    try:
+        yield
+    except SimulationError as error:
+        raise SimulationError(f"{setting} {source}: {error}") from error
+    except (Exception, SystemExit) as error:
+        reason = describe_error(error)
+        raise SimulationError(f"{setting} {source}: {reason}.") from error
+
+
+def describe_error(error: BaseException) -> str:
+    """Describe an exception in one line, with the last place in the user's files."""
+    libraries = [get_path(name) for name in ("stdlib", "purelib", "platlib")]
+    libraries.append(os.path.dirname(__file__))
+    text = f"{type(error).__name__}: {' '.join(str(error).split()).rstrip('.')}"
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        path = Path(frame.filename)
+        if path.is_absolute() and not any(map(path.is_relative_to, libraries)):
+            return f"{text} ({path.name}, line {frame.lineno})"
+    return text
+
+
+def require_file(source: str) -> Path:
+    """Return the path in a source, or raise `SimulationError` if no file is there."""
+    path = find_file(source)
+    if path is None or not path.is_file():
+        raise SimulationError(
+            "no such file; check the path, which every machine of the run needs."
+        )
+    return path
+
+
+def _choose_folder(source: str) -> Path:
+    """Return the command's start folder, or with ``flwr run`` that of the file."""
+    start = os.environ.get(START_FOLDER_VARIABLE, "")
+    if os.path.isdir(start):
+        return Path(start)
+    path = find_file(source)
+    return require_file(source).parent if path and path.is_absolute() else Path.cwd()
+
+
+def _extend_import_path(folder: Path) -> None:
+    # At the end, so that the user's files hide no installed package.
+    if str(folder) not in sys.path:
+        sys.path.append(str(folder))
+
+
+def _import_callable(source: str) -> Callable[..., Any]:
+    location, name = _split(source)
+    if not location or not all(part.isidentifier() for part in name.split(".")):
+        raise SimulationError(
+            "expected file.py:name or module:name, with the name of a function or "
+            "class and without arguments."
+        )
+    found: Any
+    if find_file(source):
+        found = _import_file(require_file(source).resolve())
+    else:
+        found = import_module(location)
+    for part in name.split("."):
+        if not hasattr(found, part):
+            raise SimulationError(f"found no function or class named {name!r} there.")
+        found = getattr(found, part)
+    if not callable(found):
+        raise SimulationError(
+            f"expected a function or class, found a {type(found).__name__}; name a "
+            "function that returns it."
+        )
+    return found
+
+
+@functools.cache
+def _import_file(path: Path) -> ModuleType:
+    """Import a file, which may import the modules of its folder or package."""
+    root = next(p for p in path.parents if not (p / "__init__.py").is_file())
+    _extend_import_path(root)
+    _extend_import_path(path.parent)
+    name = ".".join(path.relative_to(root).with_suffix("").parts)
+    spec = None
+    with suppress(ModuleNotFoundError):
+        spec = util.find_spec(name)
+    if spec and spec.origin and Path(spec.origin).resolve() == path:
+        return import_module(name)
+    # Another module has the file's name.
+    name = f"source_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
+    spec = util.spec_from_file_location(name, path)
+    assert spec is not None
+    assert spec.loader is not None
+    module = sys.modules[name] = util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

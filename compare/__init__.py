@@ -14,6 +14,14 @@ from fl_lowrank.runtime.lazy_names import build_dir, import_on_use
 if __name__ == "compare":  # the folder's name in a clone means the same package
     sys.modules[__name__] = import_module("fl_lowrank.compare")
 
+#: This package imports their inner modules, which could deadlock with another thread's
+#: first import of the package.
+_IMPORTED_FIRST = (
+    "fl_lowrank.clients",
+    "fl_lowrank.strategies",
+    "fl_lowrank.tools.testing",
+)
+
 if TYPE_CHECKING:
     from .comparison import Comparison
     from .effect import Effect
@@ -21,7 +29,7 @@ if TYPE_CHECKING:
     from .runs import compare_app
     from .verdict import Verdict
 else:
-    __getattr__ = import_on_use(
+    _import_name = import_on_use(
         __name__,
         {
             "AppError": ".record:AppError",
@@ -33,5 +41,12 @@ else:
         },
     )
     __dir__ = build_dir(__name__)
+
+    def __getattr__(name: str) -> object:
+        if name in __all__:
+            for package in _IMPORTED_FIRST:
+                import_module(package)
+        return _import_name(name)
+
 
 __all__ = ["AppError", "Comparison", "Effect", "RunRecord", "Verdict", "compare_app"]

@@ -26,6 +26,7 @@ from . import compressors as _compressors
 from .compat import imports as _imports
 from .runtime.lazy_names import build_dir as _build_dir
 from .runtime.lazy_names import import_on_use as _import_on_use
+from .runtime.lazy_names import locate_names as _locate_names
 from .runtime.version import VERSION as _VERSION
 
 # Importing PyTorch takes seconds, so all names are imported on first use.
@@ -61,9 +62,8 @@ else:
         __name__,
         {name: f".{name}" for name in (*_imports.MOVED, *_imports.WITH_OLD_NAMES)}
         | {name: f".compressors:{name}" for name in _compressors.__all__}
-        | {
-            name: f"{module}:{name}"
-            for module, names in {
+        | _locate_names(
+            {
                 ".compressors.decoders": "accumulate add decode received unpack",
                 ".compressors.plugins": "register",
                 ".initial_model": "build_initial_model",
@@ -74,9 +74,8 @@ else:
                 ".types": "Additive Coding Compressor Contractive Exact Field "
                 "Guarantee Kind NoGuarantee Payload Unbiased check_input",
                 ".wire.payloads": "TensorLayout pack",
-            }.items()
-            for name in names.split()
-        },
+            }
+        ),
     )
     __dir__ = _build_dir(__name__)
 

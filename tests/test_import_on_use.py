@@ -14,7 +14,7 @@ import torch
 from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank as fll
-from fl_lowrank import clients
+from fl_lowrank import clients, compare
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.serving import build_loader
 from fl_lowrank.strategies import Compressed
@@ -25,7 +25,7 @@ from tests.support.imported_modules import (
     record_last_round,
 )
 from tests.support.small_runs import record_of
-from tests.support.sources import ROOT
+from tests.support.sources import ROOT, list_dependencies, list_library_modules
 
 
 @pytest.fixture(scope="module")
@@ -105,6 +105,41 @@ from fl_lowrank import *
 assert all(globals()[name] is value for name, value in zip(fll.__all__, values))
 """
     assert "fl_lowrank.compressors.spherical" in list_imports(code)
+
+
+def test_no_import_enters_an_eager_package_through_one_of_its_modules() -> None:
+    """Python locks such a module before its package, whose ``__init__`` needs it.
+
+    Another thread, which imports the package itself, takes the locks in reverse order.
+    """
+    modules = list_library_modules()
+    eager = {
+        package
+        for package in modules
+        for name in list_dependencies(package, with_lazy=False)
+        if name.startswith(f"{package}.")
+    }
+    assert "fl_lowrank.feedback" in eager
+    # Their parent packages have imported these before any name can be used.
+    eager -= {"fl_lowrank.compressors", "fl_lowrank.clients.storage"}
+    # These are functions, which the package exports under their modules' names.
+    functions = {f"fl_lowrank.tools.report.{x}" for x in ("catalogue", "transfers")}
+    for module in modules:
+        packages = {x for x in eager if not f"{module}.".startswith(f"{x}.")}
+        if module.startswith("fl_lowrank.compare"):
+            packages -= set(compare._IMPORTED_FIRST)
+        for name in list_dependencies(module, with_lazy=True) - functions:
+            assert not [x for x in packages if name.startswith(f"{x}.")], module
+
+
+def test_the_table_of_compressors_is_a_dict_that_spec_strings_use(monkeypatch) -> None:
+    table = fll.COMPRESSORS
+    assert type(table) is dict
+    assert all(cls.name == name for name, cls in table.items())
+    monkeypatch.setitem(table, "largest", fll.TopK)
+    assert fll.parse("largest(k=2)") == fll.TopK(k=2)
+    renamed = fll.register(type("Renamed", (fll.TopK,), {"name": "renamed"}))
+    assert table.pop("renamed") is renamed
 
 
 @pytest.mark.ci

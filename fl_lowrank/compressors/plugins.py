@@ -30,7 +30,7 @@ from threading import RLock
 from ..errors import SettingError, SpecError, log
 from ..types import Compressor
 from .builtin import BY_NAME
-from .registry import COMPRESSORS
+from .registry import CLASSES
 from .registry import register as register
 
 GROUP = "fl_lowrank.compressors"
@@ -142,9 +142,9 @@ def needs(text: str) -> tuple[str, ...]:
     The spec string must have been parsed before, so that its compressors are
     registered.
     """
-    others = (name for name in COMPRESSORS if name not in BUILTIN_NAMES)
+    others = (name for name in CLASSES if name not in BUILTIN_NAMES)
     return tuple(
-        f"{name}={_package(COMPRESSORS[name])}"
+        f"{name}={_package(CLASSES[name])}"
         for name in others
         if re.search(rf"\b{name}\(", text)
     )
@@ -168,9 +168,9 @@ def require(needed: tuple[str, ...]) -> None:
     """
     for found in filter(None, map(_REQUIREMENT.fullmatch, needed)):
         name, package = found.groups()
-        if name not in COMPRESSORS:
+        if name not in CLASSES:
             load()
-        if name not in COMPRESSORS:
+        if name not in CLASSES:
             msg = (
                 f"the server requests the compressor {name!r}, which is unknown here; "
                 f"it is in {package}: install that where this client runs, or "

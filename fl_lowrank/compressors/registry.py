@@ -11,7 +11,7 @@ import re
 from collections import UserDict
 from collections.abc import Iterator, MutableMapping
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from ..errors import SettingError
 from ..runtime.lazy_names import import_location
@@ -32,6 +32,12 @@ class _LazyTable(UserDict[_Key, _Value | Any]):
         entry = self.data[key]
         value = _import_once(entry, __package__) if isinstance(entry, str) else entry
         return cast(_Value, value)
+
+    def load_all(self) -> dict[_Key, _Value]:
+        """Import all values; return the plain dict that this table reads and writes."""
+        for key in list(self.data):
+            self.data[key] = self[key]
+        return self.data
 
 
 class _Decoders(MutableMapping[Kind, type[Compressor]]):
@@ -59,11 +65,21 @@ class _Decoders(MutableMapping[Kind, type[Compressor]]):
 
 
 #: Compressor classes by their name in spec strings.
-COMPRESSORS = _LazyTable[str, type[Compressor]](BY_NAME)
+CLASSES = _LazyTable[str, type[Compressor]](BY_NAME)
 #: The class that decodes each payload kind.
 DECODERS = _Decoders()
 #: The payload kinds by code. Readers use `decoders.KINDS`, which also finds plugins.
 KINDS = _LazyTable[int, Kind]({code: f"{cls}.kind" for code, cls in BY_CODE.items()})
+
+if TYPE_CHECKING:
+    COMPRESSORS: dict[str, type[Compressor]]
+else:
+
+    def __getattr__(name: str) -> object:
+        """Return the public ``COMPRESSORS``, which imports every family."""
+        if name == "COMPRESSORS":
+            return CLASSES.load_all()
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def register(cls: _Class) -> _Class:
@@ -81,7 +97,7 @@ def register(cls: _Class) -> _Class:
             f"letters, digits and underscores, found {name!r}"
         )
         raise SettingError(msg)
-    existing = COMPRESSORS.get(name, cls)
+    existing = CLASSES.get(name, cls)
     if _fullname(existing) != _fullname(cls):  # a reloaded class is not a conflict
         msg = (
             f"register: {_fullname(existing)} is already called {name!r}; rename "
@@ -90,13 +106,13 @@ def register(cls: _Class) -> _Class:
         raise SettingError(msg)
     if cls.kind is not None:
         register_kind(cls.kind, cls)
-    COMPRESSORS[name] = cls
+    CLASSES[name] = cls
     return cls
 
 
 def list_examples(name: str) -> tuple[str, ...]:
     """Return the example spec strings of the compressor ``name``; at least one."""
-    declared = vars(COMPRESSORS.get(name, Compressor)).get("example_specs")
+    declared = vars(CLASSES.get(name, Compressor)).get("example_specs")
     return declared or (f"{name}()",)
 
 

@@ -25,7 +25,6 @@ import torch
 from torch import Tensor
 
 from ..compressors import (
-    COMPRESSORS,
     F16,
     Budget,
     BySize,
@@ -34,6 +33,7 @@ from ..compressors import (
     Waterfill,
 )
 from ..compressors.plugins import register_parts
+from ..compressors.registry import CLASSES
 from ..errors import SpecError
 from ..parsing.rules import Rule, parse_rules
 from ..protocol_versions import CLASSED, TIED, cap_protocol_version
@@ -179,7 +179,7 @@ class ModelCodec:
             self.compressors = [spec]
         else:
             self.patterns, compressors = _parse_rules_cached(
-                spec, tuple(COMPRESSORS.data.values())
+                spec, tuple(CLASSES.data.values())
             )
             self.compressors = list(compressors)
         self.shared_compressor = _find_shared(self.compressors)

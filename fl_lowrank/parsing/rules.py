@@ -18,7 +18,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from ..compressors import COMPRESSORS, Then, plugins
+from ..compressors import Then, plugins
+from ..compressors.registry import CLASSES
 from ..errors import SpecError
 from ..schedules import Schedule
 from ..types import Compressor
@@ -97,19 +98,19 @@ def trees_of(text: str) -> Trees:
     SpecError
         If the spec string is invalid, or has more than `MAX_RULES` rules.
     """
-    known = len(COMPRESSORS)
+    known = len(CLASSES)
     try:
         return _trees_of(text)
     except SpecError:
         plugins.load()
-        if len(COMPRESSORS) == known:
+        if len(CLASSES) == known:
             raise
     return _trees_of(text)
 
 
 def _trees_of(text: str) -> Trees:
     example = "topk(fraction=0.01) >> natural()"
-    parser = Parser(text, COMPRESSORS, "compressor", example)
+    parser = Parser(text, CLASSES, "compressor", example)
     return read_rules(parser, parser.chain, "compressor")
 
 
@@ -134,7 +135,7 @@ def resolve_auto(text: str, default: str) -> str | None:
     if _AUTO not in text.lower():
         return None
     plugins.load()
-    parser = Parser(text, COMPRESSORS, "compressor", "head.*: f16(); *: auto")
+    parser = Parser(text, CLASSES, "compressor", "head.*: f16(); *: auto")
 
     def read_compressor() -> object:
         if parser.peek()[1].strip("\"'").lower() != _AUTO:
@@ -250,7 +251,7 @@ def _evaluate(tree: object, round_: int | None) -> object:
         )
     if not isinstance(tree, Call):
         return tree
-    cls = COMPRESSORS[tree.name]
+    cls = CLASSES[tree.name]
     known = settings_of(tree.name, cls)
     values = {}
     for key, given in tree.settings:

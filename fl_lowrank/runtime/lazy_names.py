@@ -45,6 +45,15 @@ def import_on_use(
     return get
 
 
+def locate_names(modules: Mapping[str, str]) -> dict[str, str]:
+    """Return the location of each name, given each module's space-separated names."""
+    return {
+        name: f"{module}:{name}"
+        for module, names in modules.items()
+        for name in names.split()
+    }
+
+
 def build_dir(package: str) -> Callable[[], set[str]]:
     """Return a ``__dir__`` that includes the names that a package has yet to import."""
     namespace = vars(sys.modules[package])

@@ -12,23 +12,9 @@ and `client_state` the client side.
 
 from __future__ import annotations
 
-from .active_edges import (
-    Tick,
-    connects,
-    draw_edges,
-    draw_matching,
-    draw_tick,
-    due,
-    periods_of,
-    whole_number,
-)
-from .choco import Choco, ChocoState, contractive
-from .edge_bytes import EdgeBytes
-from .flat_model import Rows
-from .flows import Averaging, Flows, Pairs, Tracking
-from .relay import Relay
-from .relay_message import CONSENSUS_KEY, FIRST_STEP_KEY, STEPS_KEY, RelayMessage
-from .tuning import GAMMAS, Tuning, tune_gamma
+from typing import TYPE_CHECKING
+
+from ...runtime.lazy_names import build_dir, import_on_use, locate_names
 
 __all__ = [
     "CONSENSUS_KEY",
@@ -57,3 +43,40 @@ __all__ = [
     "tune_gamma",
     "whole_number",
 ]
+
+if TYPE_CHECKING:
+    from .active_edges import (
+        Tick,
+        connects,
+        draw_edges,
+        draw_matching,
+        draw_tick,
+        due,
+        periods_of,
+        whole_number,
+    )
+    from .choco import Choco, ChocoState, contractive
+    from .edge_bytes import EdgeBytes
+    from .flat_model import Rows
+    from .flows import Averaging, Flows, Pairs, Tracking
+    from .relay import Relay
+    from .relay_message import CONSENSUS_KEY, FIRST_STEP_KEY, STEPS_KEY, RelayMessage
+    from .tuning import GAMMAS, Tuning, tune_gamma
+else:
+    __getattr__ = import_on_use(
+        __name__,
+        locate_names(
+            {
+                ".active_edges": "Tick connects draw_edges draw_matching draw_tick due "
+                "periods_of whole_number",
+                ".choco": "Choco ChocoState contractive",
+                ".edge_bytes": "EdgeBytes",
+                ".flat_model": "Rows",
+                ".flows": "Averaging Flows Pairs Tracking",
+                ".relay": "Relay",
+                ".relay_message": "CONSENSUS_KEY FIRST_STEP_KEY STEPS_KEY RelayMessage",
+                ".tuning": "GAMMAS Tuning tune_gamma",
+            }
+        ),
+    )
+    __dir__ = build_dir(__name__)

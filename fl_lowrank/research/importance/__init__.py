@@ -33,7 +33,20 @@ whether or not it is accepted.
 
 from __future__ import annotations
 
-from .domains import Cube, Domain, Simplex
-from .solver import Gradient, Solution, solve
+from typing import TYPE_CHECKING
+
+from ...runtime.lazy_names import build_dir, import_on_use, locate_names
 
 __all__ = ["Cube", "Domain", "Gradient", "Simplex", "Solution", "solve"]
+
+if TYPE_CHECKING:
+    from .domains import Cube, Domain, Simplex
+    from .solver import Gradient, Solution, solve
+else:
+    __getattr__ = import_on_use(
+        __name__,
+        locate_names(
+            {".domains": "Cube Domain Simplex", ".solver": "Gradient Solution solve"}
+        ),
+    )
+    __dir__ = build_dir(__name__)

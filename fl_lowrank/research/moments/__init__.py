@@ -2,20 +2,9 @@
 
 from __future__ import annotations
 
-from .message import (
-    FIRST,
-    KEY,
-    SECOND,
-    STEPS,
-    MomentsMessage,
-    are_moments,
-    check_second,
-    is_first,
-    lossless,
-    rules,
-    split,
-    split_layout,
-)
+from typing import TYPE_CHECKING
+
+from ...runtime.lazy_names import build_dir, import_on_use
 
 __all__ = [
     "FIRST",
@@ -31,3 +20,22 @@ __all__ = [
     "split",
     "split_layout",
 ]
+
+if TYPE_CHECKING:
+    from .message import (
+        FIRST,
+        KEY,
+        SECOND,
+        STEPS,
+        MomentsMessage,
+        are_moments,
+        check_second,
+        is_first,
+        lossless,
+        rules,
+        split,
+        split_layout,
+    )
+else:
+    __getattr__ = import_on_use(__name__, {x: f".message:{x}" for x in __all__})
+    __dir__ = build_dir(__name__)

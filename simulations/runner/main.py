@@ -13,7 +13,7 @@ from rich.console import Console
 
 from ..command import run_command
 from ..config import Settings, default_run_config
-from ..data import hash_dataset
+from ..data import NATURAL, hash_dataset, load_dataset
 from ..data.custom import share_datasets
 from ..data.dataset import DATA_VARIABLE, data_folder
 from ..data.partition import share_partitions
@@ -22,7 +22,7 @@ from ..experiments import Run
 from ..preflight import check_task
 from ..report.main import write_report
 from ..results import DATA_HASH, RunFolder, write_names
-from ..sources import share_start_folder
+from ..sources import is_source, share_start_folder
 from .arguments import Arguments, read_arguments
 from .flower import run_with_flower
 from .gpus import Placement
@@ -76,6 +76,8 @@ def _run(arguments: Arguments, console: Console) -> None:
             share_datasets(run.settings.dataset for run in federated),
             _widest_placement(arguments).hide_other_gpus(),
         ):
+            for note in dict.fromkeys(map(_describe_unused_owners, federated)):
+                _announce(note, console)
             ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
     console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
@@ -93,6 +95,17 @@ def _check_tasks(runs: Sequence[Run], console: Console) -> None:
             if line not in announced:
                 _announce(line, console)
                 announced.add(line)
+
+
+def _describe_unused_owners(run: Run) -> str:
+    """Say how many owners of a custom dataset are clients, unless all are."""
+    settings = run.settings
+    if settings.partition != NATURAL or not is_source(settings.dataset):
+        return ""
+    owners = load_dataset(settings.dataset, settings.train_samples).owners
+    if owners is None or (num_owners := len(owners.unique())) <= run.num_clients:
+        return ""
+    return f"Only the {run.num_clients} largest of {num_owners} owners are clients."
 
 
 def _announce(text: str, console: Console) -> None:

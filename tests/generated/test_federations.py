@@ -59,7 +59,6 @@ def test_lossless_runs_equal_plain_flower(front_end: str) -> None:
     assert tally.checks["lossless is plain"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("feedback", ["ef21", "diana(rate=0.5)"])
 def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
@@ -70,7 +69,6 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
     assert tally.checks["one mean"]["estimate"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
@@ -79,7 +77,6 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     assert tally.reasons[rule]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("label", APPS_BY_CHECK)
 def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
     tally = Tally()
@@ -88,7 +85,6 @@ def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None
     assert any(counts[label] for counts in tally.checks.values())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", APPS_OUT_OF_STEP)
 def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     tally = Tally()
@@ -96,7 +92,6 @@ def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     assert tally.checks["every client"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("label", FLEET_CHOICES)
 def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> None:
@@ -106,7 +101,6 @@ def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> N
     assert any(counts[label] for counts in tally.checks.values())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_large_fleet_has_all_properties(front_end: str) -> None:
     tally = Tally()

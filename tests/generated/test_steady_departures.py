@@ -100,7 +100,6 @@ def run_loop(nodes: Departures, style: str, **settings) -> list[int]:
     return sizes
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("style", "answers", "settings"),
     [

@@ -372,7 +372,12 @@ class ServerFeedbackState:
             self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
 
     def count_absence(self, client: str, round_: int) -> int:
-        """Return the rounds since a client's last update arrived, or the run began."""
+        """Return the rounds since a client's last update arrived, or the run began.
+
+        Without error feedback, no residual waits for the client, so the result is 0.
+        """
+        if not self.feedback.has_memory:
+            return 0
         return round_ - self.clients.get(client, AppliedUpdate()).round
 
     def inactive_since(self, round_: int) -> list[str]:

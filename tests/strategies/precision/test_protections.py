@@ -235,6 +235,15 @@ def test_long_absences_warn_once_of_a_biased_spec_string(uplink, num_nodes, warn
     assert all('uplink="waterfill(nmse=0.02)"' in line for line in warnings)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("feedback", ["plain", "*: plain"])
+def test_clients_without_error_feedback_do_not_count_as_absent(feedback):
+    arrays, inner = {"w": noise(0, (30, 20))}, FedAvg(fraction_evaluate=0.0)
+    settings = {"uplink": "topk(fraction=0.1)", "feedback": feedback}
+    _, _, warnings = run(arrays, inner, 19, 2, **settings)
+    assert not warnings
+
+
 def test_an_absence_tightens_only_the_rule_with_auto():
     arrays = {"w": noise(0, (30, 20)), "head": noise(1, (30, 21))}
     uplink = "head: waterfill(nmse=0.4); *: auto"

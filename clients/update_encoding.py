@@ -42,6 +42,7 @@ from fl_lowrank.plan.guarantees import (
     select_lines,
 )
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
+from fl_lowrank.plan.values import compute_squared_norm
 from fl_lowrank.protocol_versions import CORRECTIONS, KEPT, KEPT_LINES
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import Entries, sample_entries
@@ -51,6 +52,7 @@ from .model_delta import TrainingResult, drop_residual_if_negative
 
 #: Arrays up to this share of a limited update may become more precise.
 _MAX_REPLANNED_SHARE = 0.05
+_MAX_NMSE = torch.finfo(torch.float32).max
 
 
 def drop_residuals(
@@ -290,6 +292,7 @@ class UpdateDraft(Draft):
         packed = dict[str, bytes]()
         residuals = dict[str, Source]()
         known = set(self.request.known_masks.split())
+        error = signal = 0.0
         for name, t in layout.items():
             lines = self._find_disturbed_lines(name)
             unchanged = self.trained.find_unchanged(name) if lines is None else lines
@@ -304,11 +307,31 @@ class UpdateDraft(Draft):
             if name in self._residuals and (name in packed or unchanged is not None):
                 residual = self._correct_residual(name, correction, unchanged)
                 residuals[name] = store.add(residual)
+            if self.request.asks_nmse and self.plans[name].is_lossy:
+                error += self._measure_squared_error(name, correction, unchanged)
+                signal += compute_squared_norm([self.to_send[name].numpy()])
+        # A zero update has no NMSE, and the reply has room only for a float32.
+        nmse = error / signal if error < signal * _MAX_NMSE else None
         self.corrections = pack_corrections(packed, layout)
-        self.reply = replace(self.reply, corrections=self.corrections)
+        self.reply = replace(self.reply, corrections=self.corrections, nmse=nmse)
         if residuals:
             tensors = merge(self.pending.tensors, from_sources(residuals))
             self.pending = replace(self.pending, tensors=tensors)
+
+    def _measure_squared_error(
+        self, name: str, correction: Correction, unchanged: NDArray[np.bool_] | None
+    ) -> float:
+        """Return the squared error of an array's update, after its correction."""
+        x = self.to_send[name]
+        if name in self._decoded:
+            error = x - self._decoded[name]
+        else:
+            error = self._residuals[name]
+        if unchanged is not None:  # the server adds nothing to these entries
+            error = x.where(torch.as_tensor(unchanged), error)
+        if not correction.is_empty:
+            error = zero_entries(error, correction.affected)
+        return compute_squared_norm([error.numpy()])
 
     def _find_disturbed_lines(self, name: str) -> NDArray[np.bool_] | None:
         """Return the update's zero rows and columns, if compression has changed any."""

@@ -438,7 +438,8 @@ class Ledger:
             Number of replies that were rejected as unusable.
         nmse : float
             Normalized squared error of the compressed updates, averaged over the
-            clients. Present only if the updates were compressed with ``waterfill``.
+            clients. It may exceed 1. Absent for lossless updates. With differential
+            privacy or clipped updates, only ``waterfill`` reports it.
         bytes_up_moments : int
             The part of ``bytes_up`` that carries optimizer moments. This key and the
             next three are present only if moments are exchanged.

@@ -360,10 +360,24 @@ class Inbox:
         run_state.advice.warn_of_exceeded_limit("up", ModelCodec(spec), answer.costs)
         run_state.downlink.record_update(answer)
         run_state.precision.observe_update(answer, run_state.uplink)
-        if run_state.uplink.has_shared_step and reply.manifest.nmse:
-            run_state.ledger.add_error(round_, reply.manifest.nmse)
+        self._record_nmse(answer)
         if run_state.moment_average is not None and answer.pending.is_open:
             run_state.moment_average.accept_moments(answer, run_state.ledger)
+
+    def _record_nmse(self, answer: ParsedReply) -> None:
+        """Record the error of the whole update, or else that of its shared step."""
+        run_state = self.run_state
+        pending, reply = answer.pending, answer.reply
+        nmse = None
+        if run_state.uplink.has_shared_step and reply.manifest.nmse:
+            nmse = reply.manifest.nmse
+            run_state.advice.record_step_error(pending.round, nmse)
+        # Clipping may have been detected since the request was sent.
+        is_wanted = pending.request.asks_nmse and run_state.allows_nmse_reports
+        if is_wanted and reply.nmse is not None:
+            nmse = reply.nmse
+        if nmse is not None:
+            run_state.ledger.add_error(pending.round, nmse)
 
     def decompress_replies(
         self, replies: Iterable[Message], given_up: Collection[str], round_: int

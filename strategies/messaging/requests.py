@@ -13,6 +13,7 @@ from fl_lowrank import protocol_versions
 from fl_lowrank.compat.specs import strip_ahead_setting
 from fl_lowrank.compressors import plugins
 from fl_lowrank.compressors.allocation.bit_limit import compute_byte_limit
+from fl_lowrank.compressors.dense import Identity
 from fl_lowrank.defaults import DEFAULT_TIMEOUT, MAX_ABSENCE
 from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
@@ -98,15 +99,15 @@ class RequestBuilder:
             # Residuals and the step are in units of the rate, so this round skips both.
             return replace(request, zero_step=True)
         self.last_nonzero_lr = rates[0]
-        request = replace(request, learning_rate=rates[0])
+        codec = ModelCodec(spec)
+        asks_nmse = state.allows_nmse_reports and _has_unreported_error(codec)
+        request = replace(request, learning_rate=rates[0], asks_nmse=asks_nmse)
         if not uplink.has_shared_step:
             return request
 
-        codec = ModelCodec(spec)
         controller = state.precision.rate_controller
         step_options: dict[str, Any] = controller.request_options(round_, codec)
-        last_error = state.ledger.error(max(state.ledger.errors, default=0))
-        state.advice.warn_of_small_budget(codec, last_error)
+        state.advice.warn_of_small_budget(codec)
         return replace(request, **step_options)
 
     def add_client(
@@ -188,3 +189,12 @@ class RequestBuilder:
             if isinstance(value, int | float) and 0.0 <= value < float("inf"):
                 return float(value)
         return 1.0
+
+
+def _has_unreported_error(codec: ModelCodec) -> bool:
+    """Return whether a compressor is lossy, and reports no error for rate control."""
+    controlled = codec.shared_compressor if codec.searches else None
+    return any(
+        compressor != controlled and not isinstance(compressor, Identity)
+        for compressor in codec.compressors
+    )

@@ -194,10 +194,15 @@ class RunState:
         if self.moment_average is not None and stored["moments"] is not None:
             self.moment_average.load_state_dict(stored["moments"])
 
+    @property
+    def allows_nmse_reports(self) -> bool:
+        """Whether to collect `Reply.nmse`, which no noise of the server protects."""
+        return not self.settings.is_private and self.clipping.largest is None
+
     def log_summary(self) -> None:
         """Log the run's traffic, unless there was none since the last summary."""
         if self.ledger.totals:
-            self.advice.log_summary(self.ledger)
+            self.advice.log_summary(self.ledger, shows_nmse=self.uplink.is_written)
 
     def _average_moments(self) -> None:
         if self.moment_average is not None and not self.in_flight.list_awaited():

@@ -102,6 +102,11 @@ class Uplink:
         return any(codec.searches for codec in self.codecs)
 
     @property
+    def is_written(self) -> bool:
+        """Whether the user has written the spec string, or some of its rules."""
+        return not self.is_default or bool(self.codecs[0].patterns)
+
+    @property
     def has_sixteen_bits(self) -> bool:
         """Whether ``auto`` has selected 16 bits, for a small model in float64."""
         return self.is_default and self.preset.uplink == SIXTEEN_BITS

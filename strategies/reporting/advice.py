@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 from operator import attrgetter
+from statistics import fmean
 from typing import Any
 
 from fl_lowrank.feedback import EF, named
@@ -133,6 +134,8 @@ class Advice:
     _explained: set[Direction] = field(default_factory=set)
     _examined_round: int = 1
     _summary: str = ""  # the last one that was logged
+    #: The last round with a shared step, and the sum and count of its updates' NMSE.
+    _step_errors: tuple[int, float, int] = (0, 0.0, 0)
 
     def warn_once(
         self, text: str, *arguments: object, level: int = WARNING, kind: str = ""
@@ -146,8 +149,18 @@ class Advice:
         """Return whether `warn_once` has logged a template."""
         return text in self._logged
 
-    def warn_of_small_budget(self, codec: ModelCodec, error: float) -> None:
+    def record_step_error(self, round_: int, nmse: float) -> None:
+        """Record the NMSE that the shared `Waterfill` step has caused in an update."""
+        last_round, total, count = self._step_errors
+        if round_ > last_round:
+            self._step_errors = round_, nmse, 1
+        elif round_ == last_round:
+            self._step_errors = round_, total + nmse, count + 1
+
+    def warn_of_small_budget(self, codec: ModelCodec) -> None:
         """Warn if the byte budget is so small that it slows down training."""
+        _, total, count = self._step_errors
+        error = total / max(count, 1)
         used = codec.shared_compressor
         if used is not None and used.nmse is None and error > _HIGH_NMSE:
             better = replace(used, nmse=_HIGH_NMSE / 2.0)
@@ -273,10 +286,13 @@ class Advice:
         self._log_table(WARNING, ledger, shown)
         self._warn_of_large_values(ledger)
 
-    def log_summary(self, ledger: Ledger) -> None:
+    def log_summary(self, ledger: Ledger, *, shows_nmse: bool = False) -> None:
         """Log the traffic of a run that has ended, and what could have been saved."""
         last = self._summary
         self._summary = ledger.summary()
+        if shows_nmse and ledger.errors:
+            nmse = fmean(map(ledger.error, ledger.errors))
+            self._summary += f". Mean compression error of the updates: nmse {nmse:.3g}"
         if self._summary == last:
             return
         if ledger.has_usable_reply():

@@ -60,7 +60,7 @@ def check_curves(names, accuracies):
         }
 
 
-@pytest.mark.parametrize("uplink", ["auto", "f16()"])
+@pytest.mark.parametrize("uplink", ["auto", "identity()"])
 def test_the_recipe_for_the_message_api(uplink, names):
     logged_before = {}
 

@@ -221,6 +221,9 @@ def test_requests_with_invalid_values_are_rejected(request_: Request) -> None:
     "reply",
     [
         replace(REPLY, update_id=0),
+        replace(REPLY, nmse=-1.0),
+        replace(REPLY, nmse=float("nan")),
+        replace(REPLY, nmse=float("inf")),
         replace(REPLY, encode_seconds=-1.0),
         replace(REPLY, encode_seconds=float("nan")),
         replace(REPLY, encode_seconds=float("inf")),

@@ -128,6 +128,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "corrections": st.binary(max_size=20) | CORRECTIONS,
     "has_requested_weight": st.booleans(),
     "norms": st.none() | st.builds(UpdateNorms, FLOAT32, FLOAT32, FLOAT32),
+    "nmse": st.none() | FLOAT32,
 }
 PATTERNS = st.lists(NAMES | st.sampled_from(["*", "[", "\x01step=1"]), max_size=2)
 REQUEST_FIELDS = SHARED_FIELDS | {
@@ -167,6 +168,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "stateless_nmse": NUMBERS,
     "asks_omitted_bits": st.booleans(),
     "keeps_short_arrays": st.booleans(),
+    "asks_nmse": st.booleans(),
 }
 
 

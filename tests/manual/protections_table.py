@@ -68,7 +68,7 @@ _ERROR_TARGETS = (
         "(tuning.md#large-fleets)",
         _format_absence,
         f"{_UNCHANGED} If most sampled clients were absent for that long, the log "
-        "warns of a biased compressor that allows a larger error.",
+        "warns of a biased compressor with error feedback that allows a larger error.",
     ),
     (
         "If the server factorizes the model in each round, as by an SVD",

@@ -153,8 +153,8 @@ def measure_on_loopback(
         states = (c.state.array_records.values() for c in grid.contexts.values())
         of_clients = sum(r.count_bytes() for records in states for r in records)
         sizes.append(psutil.Process().memory_info().rss - of_clients)
-        if compressed:
-            store = compressed._require_run().state.downlink.server.store
+        if compressed and compressed._current_run:
+            store = compressed._current_run.state.downlink.server.store
             stored.append(store.ram_bytes + store.disk_bytes)
 
     (compressed or inner).start(grid, initial, num_rounds, evaluate_fn=record)

@@ -23,11 +23,13 @@ from fl_lowrank.flower.compatibility import missing_error
 from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.parsing import values
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
+from fl_lowrank.runtime.pickling import restore_state
 from fl_lowrank.types import Compressor
 
 from .aggregation.inbox import Inbox
 from .aggregation.patience import Patience
 from .aggregation.round import Round
+from .attributes import Namespace, Owner
 from .fedbuff import FedBuff
 from .grid import CompressedGrid
 from .inner import traits
@@ -49,6 +51,8 @@ from .settings import (
     DEFAULT_SCALE_KEY,
     ArraySelection,
     Settings,
+    is_default,
+    unmark_default,
 )
 
 if TYPE_CHECKING:
@@ -56,6 +60,7 @@ if TYPE_CHECKING:
 
     from .moments import Moments
 
+_T = TypeVar("_T")
 _Start = TypeVar("_Start", bound=Callable[..., Result])
 
 #: Names that return a setting, even if the inner strategy has such an attribute.
@@ -70,6 +75,12 @@ _SET_DURING_RUN = (
     "Compressed: %s was set after the run had started, so it applies from the next run"
 )
 _SAMPLING = "Compressed: clients are sampled with seed=%s, %s"
+_NO_RUN = (
+    "Compressed: the run has not started, because start() of this wrapper was not "
+    "called, so %s. For a custom loop, leave the strategy unwrapped and write "
+    "grid = CompressedGrid(grid). With several wrappers, Compressed must be the "
+    "outermost wrapper: Compressed(DifferentialPrivacy...(...))"
+)
 _START_IN_LOOP = (
     "Compressed: start() was called with the result of the previous start(), but each "
     "call begins a new run, and the first rounds of a run send the most bytes. To call "
@@ -342,10 +353,14 @@ class Compressed(Strategy):
         self._has_warned = False
         self._is_running = False
         self._reported_clashes: set[str] = set()
+        self.__dict__ = Namespace(vars(self), self._find_owner)
         self._is_initialized = True
 
     #: Whether `__init__` has finished; from then on `__setattr__` forwards assignments.
     _is_initialized = False
+    #: Deleted attributes of the inner strategy, to which an assignment returns them.
+    _deleted_names = frozenset[str]()
+    _has_warned_of_no_run = False
 
     def _update_settings(self, **changes: Any) -> None:
         """Parse the arguments with ``changes``; if they are invalid, change nothing."""
@@ -361,9 +376,12 @@ class Compressed(Strategy):
         """The settings of the next run; derived here only for an old pickle."""
         return Settings.parse("Compressed", self.inner, self._keywords)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
+    def __setstate__(self, state: Any) -> None:
+        restore_state(self, state, getattr(super(), "__setstate__", None))
         unset = {"preset": DEFAULT_PRESET, "node_timeout": DEFAULT_NODE_TIMEOUT}
-        vars(self).update(upgrade_wrapper(state, **unset))
+        self.__dict__ = Namespace(
+            upgrade_wrapper(vars(self), **unset), self._find_owner
+        )
 
     @property
     def ledger(self) -> Ledger:
@@ -627,36 +645,53 @@ class Compressed(Strategy):
             raise AttributeError(name)
         if name in _SETTINGS:
             self._report_clash(name, "Compressed")
-            return getattr(self._run_settings, name)
+            return unmark_default(getattr(self._run_settings, name))
         if name in self._keywords and not hasattr(self.inner, name):
-            value = self._keywords[name]
-            return str(value) if name == "preset" else value  # passing it on gives it
+            return unmark_default(self._keywords[name])
         return getattr(self.inner, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set a setting, an attribute of the inner strategy, or else the wrapper's."""
-        if not self._is_initialized or name in vars(self) or hasattr(type(self), name):
+        owner = self._find_owner(name)
+        if owner is Owner.WRAPPER:
             super().__setattr__(name, value)
-        elif name not in _SETTINGS and hasattr(self.inner, name):
-            self._set_on_inner(name, value)
-        elif name in self._keywords:
-            self._report_clash(name, "Compressed")
+        elif owner is Owner.SETTINGS:
             self._set_setting(name, value)
-        elif name in _SETTINGS:
-            msg = f"Compressed: {name} follows from the settings, and cannot be set"
+        else:
+            if name in self._keywords:
+                self._report_clash(name, type(self.inner).__name__)
+            setattr(self.inner, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Delete an attribute where an assignment would set it."""
+        owner = self._find_owner(name)
+        if owner is Owner.WRAPPER:
+            super().__delattr__(name)
+        elif owner is Owner.SETTINGS:
+            msg = f"Compressed: the setting {name} cannot be deleted; assign a value"
             raise AttributeError(msg)
         else:
-            super().__setattr__(name, value)
+            delattr(self.inner, name)
+            self._deleted_names |= {name}
+
+    def _find_owner(self, name: str) -> Owner:
+        """Return whose attribute a name is; most settings hide the inner strategy's."""
+        if not self._is_initialized or name in vars(self) or hasattr(type(self), name):
+            return Owner.WRAPPER
+        if name in _SETTINGS:
+            return Owner.SETTINGS
+        if hasattr(self.inner, name) or name in self._deleted_names:
+            return Owner.INNER
+        return Owner.SETTINGS if name in self._keywords else Owner.WRAPPER
 
     def _set_setting(self, name: str, value: Any) -> None:
+        if name not in self._keywords:
+            msg = f"Compressed: {name} follows from the settings, and cannot be set"
+            raise AttributeError(msg)
+        self._report_clash(name, "Compressed")
         self._update_settings(**{name: value})
         if self._is_running:
             log(WARNING, _SET_DURING_RUN, name)
-
-    def _set_on_inner(self, name: str, value: Any) -> None:
-        if name in self._keywords:
-            self._report_clash(name, type(self.inner).__name__)
-        setattr(self.inner, name, value)
 
     def _report_clash(self, name: str, owner: str) -> None:
         """Warn once if the inner strategy has an attribute with one of our names."""
@@ -684,7 +719,10 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Decode the replies, and let the inner strategy aggregate them."""
-        run = self._require_run()
+        if (run := self._current_run) is None:
+            return self._call_without_run(
+                self.inner.aggregate_train, server_round, replies
+            )
         replies = list(replies)
         if run.compresses:
             round_ = Round(run.state, server_round, self.inner, run.progress.arrays)
@@ -704,7 +742,10 @@ class Compressed(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Let the inner strategy aggregate the usable evaluation replies."""
-        run = self._require_run()
+        if (run := self._current_run) is None:
+            return self._call_without_run(
+                self.inner.aggregate_evaluate, server_round, replies
+            )
         replies = list(replies)
         if run.compresses:
             round_ = Round(run.state, server_round, self.inner)
@@ -730,18 +771,35 @@ class Compressed(Strategy):
         SettingError
             If a client has never participated in the run.
         """
-        self._require_run().evict(clients)
-
-    def _require_run(self) -> Run:
         if self._current_run is None:
-            msg = (
-                "Compressed: the run has not started, because start() of this wrapper "
-                "was not called. For a custom loop, leave the strategy unwrapped and "
-                "write grid = CompressedGrid(grid). With several wrappers, Compressed "
-                "must be the outermost wrapper: Compressed(DifferentialPrivacy...(...))"
-            )
-            raise ProtocolError(msg)
-        return self._current_run
+            raise ProtocolError(_NO_RUN % "there is no client to evict")
+        self._current_run.evict(clients)
+
+    def _call_without_run(self, method: Callable[..., _T], *args: object) -> _T:
+        """Call a method of the inner strategy as it is, as an app's unit tests expect.
+
+        Raises
+        ------
+        ProtocolError
+            If the app relies on the run for more than saving bytes.
+        """
+        settings = self._run_settings
+        has_written_norm = not is_default(self._keywords["max_norm"])
+        needs_run = {
+            "personal=": (settings.uplink or settings.arguments).personal,
+            "checkpoint=": settings.checkpoint,
+            "resume=": settings.resume,
+            "moments=": settings.moments,
+            "max_norm=": has_written_norm and settings.max_norm is not None,
+            "differential privacy": settings.is_private,
+        }
+        if needed := " and ".join(name for name, x in needs_run.items() if x):
+            raise ProtocolError(_NO_RUN % f"the wrapper cannot support {needed}")
+        if not self._has_warned_of_no_run:
+            self._has_warned_of_no_run = True
+            log(WARNING, _NO_RUN, "nothing is compressed")
+        with device_of_app():
+            return method(*args)
 
     def _configure_messages(
         self,
@@ -750,16 +808,17 @@ class Compressed(Strategy):
         arrays: ArrayRecord,
         config: ConfigRecord,
         grid: Grid,
-    ) -> list[Message]:
+    ) -> Iterable[Message]:
         """Let the inner strategy create a round's messages, and compress them."""
-        run = self._require_run()
-        settings = run.settings
         inner = self.inner
+        trains = purpose == "train"
+        method = inner.configure_train if trains else inner.configure_evaluate
+        if (run := self._current_run) is None:
+            return self._call_without_run(method, round_, arrays, config, grid)
+        settings = run.settings
         # Outside start(), a loop of the app calls this method, and may edit the result.
         if not self._is_running or not self._samples_freely(grid):
             run.record_custom_sampling()
-        trains = purpose == "train"
-        method = inner.configure_train if trains else inner.configure_evaluate
 
         @device_of_app()
         def configure(nodes: Grid) -> list[Message]:

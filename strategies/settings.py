@@ -55,7 +55,19 @@ DEFAULT_WEIGHT_KEY: str = _Default("num-examples")
 DEFAULT_PRESET: str = _Default("default")
 DEFAULT_SCALE_KEY = "lr"
 DEFAULT_NODE_TIMEOUT: float = _DefaultNumber(600.0)
-DEFAULT_MAX_NORM = 1000.0
+DEFAULT_MAX_NORM: float = _DefaultNumber(1000.0)
+
+
+def is_default(argument: object) -> bool:
+    """Return whether an argument is a marked default, so the user has omitted it."""
+    return isinstance(argument, _Default | _DefaultNumber)
+
+
+def unmark_default(value: object) -> object:
+    """Turn a marked default into a plain value, which counts as written."""
+    if isinstance(value, _Default):
+        return str(value)
+    return float(value) if isinstance(value, _DefaultNumber) else value
 
 
 @dataclass(frozen=True)

@@ -56,6 +56,9 @@ CLIPPING = (
 #: any client could cause, and some divide by the number of replies.
 PRIVATE = (*CLIPPED_BY_CLIENTS, *CLIPPING)
 
+#: More wrappers than any app nests. A mock has a further ``strategy`` at every depth.
+_MAX_LAYERS = 32
+
 #: Name of the method with which Flower's strategies validate replies.
 _VALIDATION_METHOD = "_check_and_log_replies"
 
@@ -126,7 +129,8 @@ def _is_positive(strategy: object, attribute: str) -> bool:
 
 def overrides_start(strategy: Strategy) -> bool:
     """Return whether the strategy overrides ``start``."""
-    return not is_legacy(strategy) and type(strategy).start is not Strategy.start
+    start = getattr(type(strategy), "start", Strategy.start)  # a mock's class has none
+    return not is_legacy(strategy) and start is not Strategy.start
 
 
 def check_is_strategy(strategy: object) -> None:
@@ -332,7 +336,9 @@ def _list_flower_classes(strategy: object) -> set[str]:
 
 def unwrap_strategies(strategy: object) -> Iterator[object]:
     """Yield a strategy and the strategies that it wraps, outermost first."""
-    while strategy is not None:
+    for _ in range(_MAX_LAYERS):
+        if strategy is None:
+            return
         yield strategy
         inner = getattr(strategy, "strategy", None)
         strategy = inner if hasattr(inner, "__dict__") else None  # or it is a label

@@ -476,9 +476,10 @@ def copy_parameters(parameters: Any) -> Parameters:
     Flower reads only the two attributes, and Hydra's ``instantiate`` replaces
     ``Parameters`` by a config object that has them.
     """
-    if not (hasattr(parameters, "tensors") and hasattr(parameters, "tensor_type")):
+    tensors = getattr(parameters, "tensors", None)
+    if not (isinstance(tensors, Iterable) and hasattr(parameters, "tensor_type")):
         return Parameters([], NUMPY)
-    return Parameters(list(parameters.tensors), parameters.tensor_type)
+    return Parameters(list(tensors), parameters.tensor_type)
 
 
 def replace_by_blanks(values: object) -> ConfigRecord:

@@ -58,6 +58,12 @@ class _Hook:
         self.round = transport.calls.round
         return self.handler(transport, self.method, *args, **kwargs)
 
+    def __getattr__(self, name: str) -> Any:
+        """Return a public attribute of the method, such as a mock's ``call_count``."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self.method, name)
+
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         return _identity, (self.method,)
 
@@ -72,7 +78,9 @@ def watch(transport: Transport, manager: Any, others: Iterable[Any] = ()) -> Non
     if hasattr(manager, "all"):
         _hook(transport, manager, "register", _on_register)
         _hook(transport, manager, "unregister", _on_unregister)
-        proxies = [*manager.all().values(), *proxies]
+        connected = manager.all().values()
+        if isinstance(connected, Iterable):  # that of a unit test's Mock is not
+            proxies = [*connected, *proxies]
         transport.proxies = {node_id_of(proxy): proxy for proxy in proxies}
     earlier_rounds = []
     for proxy in proxies:
@@ -102,7 +110,7 @@ def _hook(
     transport: Transport, owner: Any, name: str, handler: Callable[..., Any]
 ) -> int | None:
     """Wrap a method once; return the last round of another run that has called it."""
-    hook = vars(owner).get(name)
+    hook = getattr(owner, "__dict__", {}).get(name)  # a test's proxy may be a string
     if not isinstance(hook, _Hook):
         method = getattr(owner, name, None)
         if callable(method):

@@ -18,6 +18,7 @@ from fl_lowrank.flower.internals import NUMPY, log
 from fl_lowrank.legacy.arrays import to_tensors
 
 from .. import overrides
+from ..attributes import Owner
 from ..inner.traits import unwrap_strategies
 from ..ledger import Purpose
 from ..running.run import Run
@@ -49,8 +50,8 @@ class LegacyStrategy(Strategy):
     _run_settings: Settings
     _current_run: Run | None
     _is_running: bool
-    _set_setting: Callable[[str, Any], None]
-    _set_on_inner: Callable[[str, Any], None]
+    _is_initialized: bool
+    _deleted_names: frozenset[str]
     _samples_freely: Callable[..., bool]
     _transport: Transport | None = None
     #: The last round in the checkpoint from which the run has resumed.
@@ -307,16 +308,14 @@ class LegacyStrategy(Strategy):
             return getattr(self.inner, name)
         return super().__getattr__(name)  # type: ignore[misc]  # that of Compressed
 
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set a setting, or an attribute of the inner strategy, which may read it."""
+    def _find_owner(self, name: str) -> Owner:
+        """Return whose attribute a name is; the inner strategy may read a new one."""
         is_own = name in vars(self) or hasattr(type(self), name)
-        is_own = is_own and name not in _SHARED_NAMES
-        if is_own or not vars(self).get("_is_initialized"):
-            object.__setattr__(self, name, value)
-        elif name in self._keywords and not hasattr(self.inner, name):
-            self._set_setting(name, value)
-        else:
-            self._set_on_inner(name, value)
+        if not self._is_initialized or (is_own and name not in _SHARED_NAMES):
+            return Owner.WRAPPER
+        if hasattr(self.inner, name) or name in self._deleted_names:
+            return Owner.INNER
+        return Owner.SETTINGS if name in self._keywords else Owner.INNER
 
     def __repr__(self) -> str:
         return f"Compressed({self.inner!r})"

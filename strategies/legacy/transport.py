@@ -30,7 +30,8 @@ def node_id_of(proxy: Any) -> int:
     node_id = getattr(proxy, "node_id", None)
     if isinstance(node_id, int):
         return node_id
-    digest = hashlib.blake2b(str(proxy.cid).encode(), digest_size=6).digest()
+    cid = getattr(proxy, "cid", id(proxy))  # a unit test's proxy may have neither
+    digest = hashlib.blake2b(str(cid).encode(), digest_size=6).digest()
     return int.from_bytes(digest, "little")
 
 

@@ -102,7 +102,7 @@ def test_personal_arrays_without_an_uplink_give_a_warning(front_end):
     ("settings", "keeps_waiting"),
     [
         ({}, True),
-        (read_back("node_timeout"), True),
+        (read_back("node_timeout"), False),
         ({"node_timeout": 600}, False),
         ({"node_timeout": "600"}, False),
         (read_back("node_timeout", node_timeout=600.0), False),

@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.storage import default, state_format
-from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback_state.vector_files import VectorFiles
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import (
@@ -95,10 +95,10 @@ def test_repeated_starts_over_the_grid_are_one_run() -> None:
     assert sum("grid = CompressedGrid(grid)" in line for line in lines) == 1
 
 
-def test_a_loop_may_not_use_a_wrapped_strategy() -> None:
+def test_a_loop_over_a_wrapped_strategy_gets_advice(caplog) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    with pytest.raises(ProtocolError, match=r"grid = CompressedGrid\(grid\)"):
-        Compressed(FedAvg()).configure_train(1, initial_arrays(), ConfigRecord(), grid)
+    Compressed(FedAvg()).configure_train(1, initial_arrays(), ConfigRecord(), grid)
+    assert "grid = CompressedGrid(grid)" in caplog.text
 
 
 def mean_of(grid: Grid, w: np.ndarray, nodes: Iterable[int]) -> np.ndarray:

@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import (
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.storage import default
-from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.flower_strategies import LINEAR, OTHERS, clipped
@@ -126,12 +126,13 @@ def test_a_custom_strategy_can_be_declared_linear() -> None:
     assert distance(train(FedAvg()).arrays, compressed.arrays) < 1e-6
 
 
-def test_a_dp_wrapper_around_compressed_is_rejected() -> None:
+def test_a_dp_wrapper_around_compressed_is_reported(caplog) -> None:
     wrong = DifferentialPrivacyServerSideFixedClipping(
         Compressed(FedAvg(), "identity()", "plain", seed=0), 0.0, 1.0, 4
     )
-    with pytest.raises(ProtocolError, match="must be the outermost wrapper"):
-        train(wrong)
+    plain = DifferentialPrivacyServerSideFixedClipping(FedAvg(), 0.0, 1.0, 4)
+    assert distance(train(wrong).arrays, train(plain).arrays) < 1e-6
+    assert caplog.text.count("must be the outermost wrapper") == 1
 
 
 def test_server_side_dp_clips_the_decoded_updates() -> None:

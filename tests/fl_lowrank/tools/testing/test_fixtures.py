@@ -26,11 +26,19 @@ ROOT = Path(__file__).parents[4]
 pytest_plugins = ["fl_lowrank.tools.testing.fixtures"]
 
 
+def read_examples() -> list[str]:
+    page = (ROOT / "docs" / "testing.md").read_text("utf-8")
+    return re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+
+
+def test_documented_unit_test_passes() -> None:
+    exec(read_examples()[0] + "test_weighted_mean()", {})
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_documented_tests_pass(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "testing.md").read_text("utf-8")
-    (code,) = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+    _, code = read_examples()
     (tmp_path / "test_app.py").write_text(code)
     quickstart = (ROOT / "docs" / "quickstart.md").read_text("utf-8")
     for name, code in re.findall(

@@ -50,6 +50,7 @@ from ..incoming.matching import (
     read_refusal_reason,
 )
 from ..incoming.replies import ParsedReply, ReceivedReply, restore_evaluation_reply
+from ..inner.traits import describe_unsafe_settings
 from ..ledger import Purpose
 from ..messaging.run_state import RunState
 
@@ -285,9 +286,13 @@ class Inbox:
         lossy = (a.reply.norms for a in answers if not a.pending.bypass)
         run_state.clipping.observe([norms for norms in lossy if norms])
         bound = run_state.clipping.largest
-        if bound is not None:
-            has_share = run_state.feedback_state.feedback.has_share
-            run_state.advice.warn_of_clipping(bound, has_share=has_share)
+        if bound is None:
+            return
+        feedback = run_state.feedback_state.feedback
+        if unsafe := describe_unsafe_settings(feedback, run_state.uplink.codecs):
+            run_state.advice.warn_of_clipping(
+                bound, unsafe, has_share=feedback.has_share
+            )
 
     def _keep_clipping_bound(self, answer: ParsedReply) -> None:
         """Scale an update down if its residual makes it exceed the clients' bound."""

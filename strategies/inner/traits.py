@@ -56,6 +56,9 @@ CLIPPING = (
 #: any client could cause, and some divide by the number of replies.
 PRIVATE = (*CLIPPED_BY_CLIENTS, *CLIPPING)
 
+_SAFE_COMPRESSORS = (
+    'compressors that do not increase the norm, such as uplink="*: topk(fraction=0.3)"'
+)
 #: More wrappers than any app nests. A mock has a further ``strategy`` at every depth.
 _MAX_LAYERS = 32
 
@@ -226,14 +229,15 @@ def describe_unsafe_settings(
         longer = [str(c) for c in used if not c.norm_nonincreasing]
         if longer:  # one round of a schedule stands for all
             break
+    remedies = [_SAFE_COMPRESSORS] if longer else []
     if feedback.has_memory:
         longer.append(f'feedback="{feedback}"')
+        remedies.insert(0, 'feedback="plain"')
     if not longer:
         return None
     return (
         f"{', '.join(longer)} can increase the norm of a clipped update; use "
-        'feedback="plain" and compressors that do not increase the norm, such as '
-        'uplink="*: topk(fraction=0.3)"'
+        f"{' and '.join(remedies)}"
     )
 
 

@@ -41,9 +41,8 @@ _MAX_JITTER = 2.0
 _HARMFUL_RULE = "%s: on %s, %s %s; %s"
 _CLIPPED = (
     "%s: several clients' updates have the same norm, %.4g, so they seem to be "
-    "clipped, as for differential privacy. Error feedback can make a decoded update "
-    "longer, so such updates are scaled down to that bound%s. For a guarantee, use "
-    'feedback="plain" and uplink="*: topk(fraction=0.3)". If updates are not clipped, '
+    "clipped, as for differential privacy. Longer decoded updates are scaled down to "
+    "that bound%s. This is no guarantee, because %s. If updates are not clipped, "
     "max_norm=None turns the scaling off"
 )
 _CLIPPING_DEFAULTS = (
@@ -220,9 +219,9 @@ class Advice:
         template = _EXCEEDED_LIMIT.format(_DIRECTION_NAMES[direction])
         self.warn_once(template, size, limit, cause, kind=kind)
 
-    def warn_of_clipping(self, bound: float, *, has_share: bool) -> None:
-        """Warn that clients clip their updates, and say what becomes of the bound."""
-        self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "")
+    def warn_of_clipping(self, bound: float, unsafe: str, *, has_share: bool) -> None:
+        """Warn that clients clip their updates, which ``unsafe`` settings lengthen."""
+        self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "", unsafe)
 
     def explain_clipping_defaults(self, uplink: str) -> None:
         """Say why a run with client-side clipping has other default settings."""

@@ -69,6 +69,11 @@ _LEDGER = """\
 `strategy.ledger.rounds()` for all rounds. A `CompressedGrid` has them in `grid.ledger`.
 The training metrics of a `Result` include them, unless the app reports the same key.
 If your strategy has its own `start`, they are only in the ledger.
+
+Take the totals of a run from the ledger, as in
+`sum(row["bytes_up"] for row in strategy.ledger.rounds())`. As in plain Flower, a
+`Result` has no row for a round without training metrics, such as one in which all
+clients fail, although that round has sent bytes.
 """
 _ARRAYS = """\
 ## Arrays in the ledger

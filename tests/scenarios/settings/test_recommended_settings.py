@@ -72,7 +72,7 @@ IDENTITY = {"uplink": "identity()"}
 REJECTED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]]] = [
     (
         clipped_by_clients,
-        {"feedback": "ef"},
+        {"feedback": "ef", "uplink": "natural()"},
         'use feedback="plain" and compressors that do not increase the norm, such as '
         'uplink="*: topk(fraction=0.3)"',
         {"feedback": "plain", "uplink": "*: topk(fraction=0.3)"},

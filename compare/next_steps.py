@@ -6,8 +6,11 @@ import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl_lowrank.strategies.ledger import Entry, Purpose, format_size
-from fl_lowrank.strategies.reporting.advice import format_array_table
+from fl_lowrank.strategies.ledger import Direction, Entry, Purpose, format_size
+from fl_lowrank.strategies.reporting.advice import (
+    describe_small_model,
+    format_array_table,
+)
 from fl_lowrank.strategies.reporting.initial_cost import (
     NOTABLE_SHARE,
     InitialCost,
@@ -28,11 +31,6 @@ USEFUL_RATIO = 1.2
 _NUM_ARRAYS = 4
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
-_SMALL_MODEL = (
-    "The model is small and in float64, so the presets default and precise send at "
-    "least 16 bits per entry. If the features are standardized, float32 or the preset "
-    "compact saves more."
-)
 
 
 def list_next_steps(
@@ -42,6 +40,11 @@ def list_next_steps(
     if not (names := list(effects)[1:]):
         return
     plain, run = comparison.list_pairs(names[0])[0]
+    lossless = _list_lossless_directions(comparison, names[0])
+    if lossless:
+        model_bytes = max(call.bytes_down for call in plain.calls)
+        text = describe_small_model(lossless, model_bytes)
+        yield textwrap.fill(f"With {names[0]}: {text}.", WIDTH)
     if max(max(call.bytes_up, call.bytes_down) for call in plain.calls) <= _TINY_BYTES:
         size = format_size(_TINY_BYTES)
         yield f"No message exceeds {size}, so this app does not need compression."
@@ -49,9 +52,7 @@ def list_next_steps(
     rows = _select_costly_arrays(run)
     # If only the initial model keeps the ratio low, its own advice says more.
     ratio = _predict_ratio(plain, run) or effects[names[0]].ratio
-    if run.auto_is_f16 and _has_sixteen_bits(comparison, names[0]):
-        yield textwrap.fill(_SMALL_MODEL, WIDTH)
-    elif ratio < _GOOD_RATIO and rows:
+    if ratio < _GOOD_RATIO and rows and not lossless:
         lines = [
             f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x. Costliest arrays:"
         ]
@@ -71,6 +72,9 @@ def list_next_steps(
 def suggest_untried_setting(comparison: Measurements) -> str:
     """Name settings that are more precise than the compared ones."""
     tried = comparison.settings.values()
+    for name in comparison.settings:
+        if _list_lossless_directions(comparison, name) == ["up", "down"]:
+            return "uplink=None in the app"
     if any(_has_sixteen_bits(comparison, name) for name in comparison.settings):
         return 'uplink="identity()" together with downlink=None in the app'
     own = comparison.runs[PLAIN][0].own_settings if comparison.runs else {}
@@ -81,13 +85,32 @@ def suggest_untried_setting(comparison: Measurements) -> str:
     return "--presets default precise"
 
 
+def _read_arguments(comparison: Measurements, name: str) -> Mapping[str, Any]:
+    """Return the arguments with which a setting has run."""
+    given = comparison.settings[name] or comparison.runs[PLAIN][0].own_settings
+    return DEFAULTS | given
+
+
+def _list_lossless_directions(comparison: Measurements, name: str) -> list[Direction]:
+    """Return where a setting has saved nothing, for a small model in float64."""
+    runs = comparison.runs.get(name)
+    if not runs or not runs[0].auto_is_lossless:
+        return []
+    arguments = _read_arguments(comparison, name)
+    directions: list[Direction] = ["up", "down"]
+    # Client-side clipping and secure aggregation still shrink the updates.
+    for row in runs[0].arrays:
+        is_shrunk = row["mode"] == "compressed" or row["reason"] == "secure"
+        if row["direction"] == "up" and is_shrunk:
+            directions = ["down"]
+    return [x for x in directions if arguments[f"{x}link"] == "auto"]
+
+
 def _has_sixteen_bits(comparison: Measurements, name: str) -> bool:
     """Return whether a setting has run with ``f16()`` in both directions."""
     if not comparison.runs.get(name):
         return False
-    arguments = DEFAULTS | (
-        comparison.settings[name] or comparison.runs[PLAIN][0].own_settings
-    )
+    arguments = _read_arguments(comparison, name)
     specs = {"f16()"}
     if comparison.runs[name][0].auto_is_f16:
         specs.add("auto")

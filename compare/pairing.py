@@ -98,7 +98,7 @@ class Pairing(Patches):
             seeds_sampling=False,  # sample as plain Flower does
             adjust_arguments=self._adjust_arguments,
             on_run=self._record_run,
-            on_auto_change=partial(setattr, self.record, "auto_is_f16"),
+            on_auto_change=partial(setattr, self.record, "auto_is_lossless"),
             on_decentralised_start=_refuse_decentralised,
         )
         with suppress(ImportError):  # Flower may have dropped the legacy API

@@ -96,7 +96,9 @@ class RunRecord:
     is_legacy : bool
         Whether the server has a strategy of the legacy API.
     auto_is_f16 : bool
-        Whether ``"auto"`` has meant ``f16()``, as for a small model in float64.
+        Whether ``"auto"`` has meant ``f16()``; only in the records of release 0.14.
+    auto_is_lossless : bool
+        Whether ``"auto"`` was lossless, as for a small model in float64.
     """
 
     calls: list[Call] = field(default_factory=list, repr=False)
@@ -119,6 +121,7 @@ class RunRecord:
     is_legacy: bool = False
     late_error: str = ""
     auto_is_f16: bool = False
+    auto_is_lossless: bool = False
 
     @property
     def num_rounds(self) -> int:

@@ -43,8 +43,7 @@ AUTO = "auto"
 DEFAULT_TIMEOUT = 86_400.0
 #: A client that has been absent for more rounds may never deliver its next residual.
 MAX_ABSENCE = 10
-#: What "auto" selects for a model in float64 with at most so many entries.
-SIXTEEN_BITS = "f16()"
+#: "auto" is lossless for a model in float64 with at most so many entries.
 MAX_SMALL_ENTRIES = 32_768
 
 
@@ -114,17 +113,6 @@ class Preset(SpecPair):
         """
         kept = self.protections._replace(max_bits=0.0, refinement_floor=None)
         return Preset(uplink, downlink, **kept._asdict() | changes)
-
-    def with_sixteen_bits(self) -> Preset:
-        """Return the preset for a small model in float64; no protection loosens it."""
-        pair = SpecPair(SIXTEEN_BITS, SIXTEEN_BITS)
-        return self.with_specs(
-            *pair,
-            with_variates=pair,
-            switched_on=SIXTEEN_BITS,
-            absence_nmse=1.0,  # a target would tighten only the user's own rules
-            window_nmse=0.0,
-        )
 
 
 #: The values of the setting ``preset``. Only "compact" keeps relaxing after round 20: a

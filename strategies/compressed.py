@@ -65,7 +65,7 @@ _Start = TypeVar("_Start", bound=Callable[..., Result])
 
 #: Names that return a setting, even if the inner strategy has such an attribute.
 _SETTINGS = {field.name for field in fields(Settings)}
-_SETTINGS -= {"who", "resume", "arguments", "secure_downlink", "is_small_float64"}
+_SETTINGS -= {"who", "resume", "arguments", "secure_downlink", "auto_is_lossless"}
 _CLASH = (
     "Compressed: %(name)s is an attribute of both Compressed and %(inner)s. "
     "strategy.%(name)s refers to that of %(owner)s; use strategy.inner.%(name)s for "
@@ -170,11 +170,12 @@ class Compressed(Strategy):
         ``"compact"`` sends fewer bytes, most of all in fine-tuning, and can cost
         several points of accuracy. ``"precise"`` sends more bytes, for apps that lose
         accuracy with the default. With ``"default"`` and ``"precise"``, a model of at
-        most 32,768 entries, mostly in float64, is sent in 16 bits.
+        most 32,768 entries, mostly in float64, is sent losslessly.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that
         no rule of ``uplink`` names. In the legacy API, list indices; -1 is the last.
+        ``max_norm`` does not check these arrays.
     personal : str, int or sequence
         Arrays that each client keeps for itself (personalization), such as a
         classification head, selected as in ``exact``. Their updates are not sent, and

@@ -32,7 +32,7 @@ class ServerOverrides:
         Takes a wrapper of the legacy API, the name ``configure_fit`` or ``evaluate``,
         and that method. Returns the function to call instead.
     on_auto_change : callable
-        Gets True when ``"auto"`` begins to mean ``f16()`` in a run, and False when the
+        Gets True when ``"auto"`` becomes lossless in a run, and False when the
         run returns to its preset.
     """
 
@@ -44,7 +44,7 @@ class ServerOverrides:
     wrap_legacy_method: Callable[
         [object, str, Callable[..., Any]], Callable[..., Any]
     ] = lambda wrapper, name, method: method
-    on_auto_change: Callable[[bool], None] = lambda is_f16: None
+    on_auto_change: Callable[[bool], None] = lambda is_lossless: None
 
 
 #: Not a context variable, since Flower and the app start threads of their own.

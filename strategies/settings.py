@@ -164,8 +164,8 @@ class Settings(_UsedAsGiven):
         What replaces a default downlink once the messages show control variates.
     secure_downlink : Scheduled, optional
         What replaces the downlink of ``preset="compact"`` under secure aggregation.
-    is_small_float64 : bool
-        Whether ``auto`` means 16 bits, because the model is small and in float64.
+    auto_is_lossless : bool
+        Whether these are the settings of `derive_small_settings`.
     auto_uplink, auto_downlink : bool
         Whether the argument is a bare ``"auto"``.
     has_default_downlink : bool
@@ -197,7 +197,7 @@ class Settings(_UsedAsGiven):
     is_clipped: bool = False
     variates_downlink: Scheduled | None = None
     secure_downlink: Scheduled | None = None
-    is_small_float64: bool = False
+    auto_is_lossless: bool = False
 
     @staticmethod
     def parse(
@@ -246,6 +246,18 @@ class Settings(_UsedAsGiven):
         return isinstance(self.node_timeout, _DefaultNumber)
 
     @property
+    def keeps_values(self) -> bool:
+        """Whether arrays stay as the app returns them, also in their dtypes.
+
+        That holds for a small model in float64 if both directions are lossless. An
+        aggregated feedback state needs updates in the dtypes that were sent.
+        """
+        if not self.auto_is_lossless or self.feedback.has_share:
+            return False
+        assert self.uplink is not None
+        return self.uplink.is_lossless and self.downlink is None
+
+    @property
     def compressor_seed(self) -> int:
         """The seed of the compressors' random numbers, from which clients get keys."""
         return 0 if self.seed is None else self.seed
@@ -281,13 +293,8 @@ class Settings(_UsedAsGiven):
         return replace(self, uplink=replace(self.uplink, **changes))
 
 
-def derive_settings(
-    given: Arguments, strategy: Strategy | None, *, is_small_float64: bool = False
-) -> Settings:
-    """Derive what a run uses from its arguments, its strategy and its first model.
-
-    ``strategy`` is None if unknown. Of the model, only `classify_model` matters.
-    """
+def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
+    """Derive what a run uses from its arguments, and its strategy if that is known."""
     is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
     safe_uplink = None
     if is_clipped and isinstance(given.uplink, str):
@@ -299,11 +306,6 @@ def derive_settings(
     preset_name = given.preset or "default"
     preset = _select_preset(preset_name, strategy, feedback)
     uplink = _derive_uplink(safe_uplink or given.uplink, given, strategy, preset)
-    is_small_float64 = is_small_float64 and preset_name != "compact"
-    if is_small_float64:
-        preset = preset.with_sixteen_bits()
-        if uplink is not None and uplink.preset_name != "compact":
-            uplink = uplink.with_preset(uplink.preset.with_sixteen_bits())
     downlink, variates_downlink = parse_downlink(given.downlink, uplink, preset)
     secure_downlink = None
     if preset.downlink == defaults.PRESETS["compact"].downlink:
@@ -335,7 +337,6 @@ def derive_settings(
         is_clipped=is_clipped,
         variates_downlink=variates_downlink,
         secure_downlink=secure_downlink,
-        is_small_float64=is_small_float64,
     )
 
 

@@ -26,8 +26,9 @@ from fl_lowrank.downlink.precision import Observations, follows_updates
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.shards import shard_bytes
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.precision.small_models import derive_small_settings
 from fl_lowrank.strategies.precision.targets import choose_targets
-from fl_lowrank.strategies.settings import Settings, derive_settings
+from fl_lowrank.strategies.settings import Settings
 
 from .. import federation
 
@@ -127,8 +128,9 @@ def resolve_policy(setup: Setup | None) -> Policy:
     if setup is None:
         return {}
     strategy = setup.strategy()
-    given = Compressed(strategy, **setup.arguments)._run_settings.arguments
-    settings = derive_settings(given, strategy, is_small_float64=setup.is_small_float64)
+    settings = Compressed(strategy, **setup.arguments)._run_settings
+    if setup.is_small_float64:
+        settings = derive_small_settings(settings)
     parameters = inspect.signature(Compressed.__init__).parameters.values()
     policy = {
         "Compressed": {

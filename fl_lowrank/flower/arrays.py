@@ -578,12 +578,17 @@ def tensors_to_record(tensors: Mapping[str, Tensor], like: ArrayRecord) -> Array
 
 
 def match_order_and_dtypes(
-    record: ArrayRecord, like: ArrayRecord, floats: Collection[str] = ()
+    record: ArrayRecord,
+    like: ArrayRecord,
+    floats: Collection[str] = (),
+    *,
+    keeps_floats: bool = False,
 ) -> ArrayRecord:
     """Return a record in the order and dtypes of ``like``, copying only to convert.
 
     Arrays that only ``like`` has are omitted, and arrays that only ``record`` has are
-    kept. Arrays named in ``floats`` are not converted to integers.
+    kept. Arrays named in ``floats`` are not converted to integers. With
+    ``keeps_floats``, only the integer and boolean dtypes of ``like`` are restored.
     """
     order = [name for name in like if name in record]
     ordered = ArrayRecord({n: record[n] for n in dict.fromkeys([*order, *record])})
@@ -593,7 +598,8 @@ def match_order_and_dtypes(
             continue
         if tuple(array.shape) != tuple(like[name].shape):  # another array has the name
             continue
-        if name in floats and np.dtype(dtype).kind in "iub":
+        was_integer = np.dtype(dtype).kind in "iub"
+        if (was_integer and name in floats) or (keeps_floats and not was_integer):
             continue
         if array.dtype.startswith("complex") == dtype.startswith("complex"):
             values = record_to_tensors(ArrayRecord({name: array}))[name]

@@ -73,14 +73,12 @@ class ModelNamer:
 
     Parameters
     ----------
-    keeps_dtypes : bool
-        Whether arrays are converted to their initial dtypes.
     rules : sequence of str
         Patterns of the uplink's rules. An index that they name gets no suffix.
     """
 
-    def __init__(self, *, keeps_dtypes: bool, rules: Sequence[str] = ()) -> None:
-        self._keeps_dtypes, self._patterns = keeps_dtypes, Patterns(rules=tuple(rules))
+    def __init__(self, rules: Sequence[str] = ()) -> None:
+        self._patterns = Patterns(rules=tuple(rules))
         #: The name and dtype of each array, by the shapes of a model.
         self._forms: dict[Shapes, list[tuple[str, str]]] = {}
         self._global_model: Shapes = ()
@@ -100,8 +98,8 @@ class ModelNamer:
         form = [(name, array.dtype) for name, array in model.items()]
         self._forms.setdefault(_shapes(model), form)
 
-    def name(self, record: ArrayRecord) -> ArrayRecord:
-        """Return a record from `to_record` with the names and dtypes of its model."""
+    def name(self, record: ArrayRecord, *, restores_dtypes: bool) -> ArrayRecord:
+        """Name a record from `to_record`, and optionally restore its initial dtypes."""
         shapes, arrays = _shapes(record), list(record.values())
         if shapes not in self._forms:
             names = name_statistics(list(views_of(record).values()))
@@ -115,7 +113,7 @@ class ModelNamer:
         for array, (name, dtype) in zip(arrays, self._forms[shapes], strict=True):
             are_floats = array.dtype.startswith("float") and dtype.startswith("float")
             may_convert = are_floats or name.endswith(_COUNTER)
-            if self._keeps_dtypes and may_convert and array.dtype != dtype:
+            if restores_dtypes and may_convert and array.dtype != dtype:
                 array = Array(array.numpy().astype(dtype))
             # Other names are those of BatchNorm statistics, which are exact already.
             if (

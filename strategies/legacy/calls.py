@@ -142,10 +142,7 @@ class Calls:
         self.round = max(run.progress.round, 1)
         self.counts_plain_dtypes = False
         self.has_logged_settings = False
-        uplink = run.state.uplink
-        self.namer = ModelNamer(
-            keeps_dtypes=not uplink.is_lossless, rules=uplink.patterns.rules
-        )
+        self.namer = ModelNamer(run.state.uplink.patterns.rules)
         #: By cid: the key of each client of this round, and the form of its model.
         self._trained: dict[str, tuple[str, Form]] = {}
         self._num_model_arrays: int | None = None  # in the initial model
@@ -163,7 +160,10 @@ class Calls:
             return ArrayRecord()
         if parameters != self._last_read[0]:
             record = to_record(parameters.tensors, parameters.tensor_type)
-            model = ArrayRecord() if record is None else self.namer.name(record)
+            model = ArrayRecord()
+            if record is not None:
+                is_lossy = not self.run.state.uplink.is_lossless
+                model = self.namer.name(record, restores_dtypes=is_lossy)
             self._last_read = parameters, model
         return self._last_read[1]
 

@@ -50,17 +50,20 @@ class CompressedDownlink(PlainDownlink):
         Smaller models are sent uncompressed.
     is_private : bool
         Whether the strategy provides differential privacy.
+    is_paused : bool
+        Whether all models are sent uncompressed, until another setting applies.
     """
 
     server: Downlink
     advice: Advice
     min_bytes: int
     is_private: bool
+    is_paused: bool = False
     compresses = True
 
     def compresses_model(self, model: Model) -> bool:
         """See `PlainDownlink`."""
-        return model.num_bytes >= self.min_bytes
+        return not self.is_paused and model.num_bytes >= self.min_bytes
 
     def configure(self, exact: tuple[str, ...], observed: Observations) -> None:
         """See `PlainDownlink`."""
@@ -68,12 +71,14 @@ class CompressedDownlink(PlainDownlink):
         self.server.requirements = replace(self.server.requirements, observed=observed)
 
     def replace_setting(
-        self, setting: Scheduled, for_variates: Scheduled | None
+        self, setting: Scheduled | None, for_variates: Scheduled | None
     ) -> None:
         """See `PlainDownlink`."""
-        self.server.requirements = replace(
-            self.server.requirements, setting=setting, for_variates=for_variates
-        )
+        self.is_paused = setting is None
+        if setting is not None:
+            self.server.requirements = replace(
+                self.server.requirements, setting=setting, for_variates=for_variates
+            )
 
     def send(self, batch: Batch, completed_rounds: int) -> Costs:
         """See `PlainDownlink`."""
@@ -139,6 +144,8 @@ class CompressedDownlink(PlainDownlink):
             return list_uncompressed(model.sizes, Cause.OLD_CLIENT)
         if num_bytes(model.layout) < self.min_bytes:
             return list_uncompressed(model.sizes, Reason.SMALL_MODEL)
+        if self.is_paused:
+            return list_uncompressed(model.sizes, Reason.OFF)
         lossy, _ = split_lossy_and_exact(model.layout, self.server.exact)
         if num_bytes(lossy) > 0:
             return None

@@ -12,6 +12,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank import protocol_versions
+from fl_lowrank.defaults import selects_default_downlink
 from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.flower.internals import log, make_message
 from fl_lowrank.plan.causes import Cause
@@ -22,7 +23,7 @@ from fl_lowrank.wire.refusals import Refusal, read_refusal
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest, read_refusal_reason
-from ..ledger import Purpose
+from ..ledger import Direction, Purpose
 from ..precision import written_specs
 from ..precision.targets import UplinkTargets
 from ..precision.uplink import LOSSLESS
@@ -32,7 +33,6 @@ from .plain_downlink import Batch, Costs
 from .recovery import Fallback
 from .requests import RequestBuilder
 from .run_state import RunState
-from .sixteen_bits import follow_model
 
 _NO_MODEL = SentModel({})
 _RESENT = "%s: sending %s its request again (%s)"
@@ -116,7 +116,9 @@ class Outbox:
 
         # Adapt both directions to what the app has shown so far.
         for model in dict.fromkeys(pending.sent for pending in awaited):
-            follow_model(state, model)
+            state.follow_model(model)
+        if state.settings.auto_is_lossless:
+            self._explain_small_model(awaited[0].sent)
         observed = state.precision.observe_model(awaited[0].sent, state.ledger)
         targets = state.precision.plan_round(state.uplink, observed, round_)
         state.downlink.configure(state.uplink.exact, observed)
@@ -134,11 +136,26 @@ class Outbox:
             )
         return awaited
 
+    def _explain_small_model(self, model: Model) -> None:
+        """Log in which directions ``auto`` is lossless instead of compressing."""
+        state = self.state
+        settings = state.settings
+        lossless = list[Direction]()
+        if state.uplink.has_lossless_auto:
+            lossless.append("up")
+        if settings.has_default_downlink:
+            state.advice.expected_low_ratios = ("down",)  # also with downlink=True
+            if not selects_default_downlink(settings.arguments.downlink):
+                lossless.append("down")
+        if "up" in lossless:
+            state.advice.expected_low_ratios = "up", "down"
+        state.advice.explain_small_model(lossless, model.num_bytes)
+
     def _warn_of_written_specs(self, model: Layout, round_: int) -> None:
         """Warn if the app needs a protection that the user's spec strings lack."""
         state = self.state
         settings, uplink = state.settings, state.uplink
-        if settings.is_small_float64:  # these protections need fewer than 16 bits
+        if settings.auto_is_lossless:  # that is more than these protections need
             settings = state.usual_settings
             assert settings.uplink is not None
             uplink = uplink.with_preset(settings.uplink.preset)

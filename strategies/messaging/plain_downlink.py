@@ -70,9 +70,9 @@ class PlainDownlink:
         """Take the lossless arrays and the observations, which change during a run."""
 
     def replace_setting(
-        self, setting: Scheduled, for_variates: Scheduled | None
+        self, setting: Scheduled | None, for_variates: Scheduled | None
     ) -> None:
-        """Take other compressors for the next deltas; see `Requirements`."""
+        """Take other compressors for the next deltas; None sends models as they are."""
 
     def send(self, batch: Batch, completed_rounds: int) -> Costs:
         """Replace the model in each message by what its client needs of it."""

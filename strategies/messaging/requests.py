@@ -149,8 +149,8 @@ class RequestBuilder:
         )
         masks = " ".join(state.clients.get_entry(client).masks.by_digest)
         request = replace(request, weight=weight, known_masks=masks)
-        if state.uplink.has_sixteen_bits and is_tiny(pending.sent.views):
-            # These arrays may be counts or sums, and rounding them would save nothing.
+        if state.uplink.has_lossless_auto and is_tiny(pending.sent.views):
+            # These arrays may be counts, whose last bit an update could change.
             request = replace(request, keeps_short_arrays=True)
         if client.startswith("node-"):
             # Node IDs are random, so a seed from this key would differ between runs.

@@ -21,6 +21,7 @@ from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import REQUEST_KEY
 
+from .. import overrides
 from ..incoming.clipping import ClippingBound
 from ..incoming.matching import RequestState
 from ..ledger import Direction, Ledger, MessageContext
@@ -28,6 +29,7 @@ from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
 from ..precision.policy import PrecisionPolicy
+from ..precision.small_models import classify_model, derive_small_settings
 from ..precision.uplink import Uplink
 from ..reporting.advice import Advice
 from ..reporting.value_sizes import measure_content
@@ -57,9 +59,8 @@ class RunState:
 
     Attributes
     ----------
-    settings : Settings
-        The settings in use. Their compressors are those of ``small_settings`` for a
-        small model in float64, and else those of ``usual_settings``.
+    settings, usual_settings : Settings
+        The settings in use, and those for any model that is not small and in float64.
     is_small_float64 : bool, optional
         The last answer of `classify_model`.
     uplink : Uplink
@@ -99,9 +100,8 @@ class RunState:
     secure = SecureFindings()
     is_small_float64: bool | None = False  # in the pickles of earlier releases
 
-    def __init__(self, settings: Settings, uplink: Uplink, small: Settings) -> None:
+    def __init__(self, settings: Settings, uplink: Uplink) -> None:
         self.settings = self.usual_settings = settings
-        self.small_settings = small
         self.is_small_float64 = None
         self.advice = Advice(settings.who, suggests_replays=settings.replays is None)
         self.uplink = uplink
@@ -144,6 +144,27 @@ class RunState:
         """Record the arrays that are no floats, before averaging can convert them."""
         integers = {name for name, x in first.views.items() if x.dtype.kind != "f"}
         self.secure = self.secure._replace(integers=self.secure.integers | integers)
+
+    def follow_model(self, model: Model) -> None:
+        """Let ``auto`` be lossless or mean the preset, as the models so far require."""
+        layout = model.layout
+        if self.is_small_float64:  # integers that have become floats do not count
+            layout = {n: x for n, x in layout.items() if n not in self.secure.integers}
+        self.is_small_float64 = classify_model(layout, self.is_small_float64)
+        if self.is_small_float64 and not self.settings.auto_is_lossless:
+            self._use_settings(derive_small_settings(self.usual_settings))
+        elif self.settings.auto_is_lossless and not self.is_small_float64:
+            self._use_settings(self.usual_settings)
+            self.advice.explain_larger_model()
+
+    def _use_settings(self, settings: Settings) -> None:
+        if settings is self.settings:
+            return
+        assert settings.uplink is not None
+        self.settings = settings
+        self.uplink = self.uplink.with_preset(settings.uplink.preset)
+        self.downlink.replace_setting(settings.downlink, settings.variates_downlink)
+        overrides.active.on_auto_change(settings.auto_is_lossless)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint, except that of the downlink."""

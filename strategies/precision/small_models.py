@@ -1,17 +1,35 @@
-"""Decides by type and size whether ``auto`` means 16 bits for a run's model.
+"""Makes ``auto`` lossless for a small model in float64.
 
-Small models in float64 are mostly those of scikit-learn, trained on tables. With
-unscaled or correlated columns, an error that is small against the weights is large
-against the predictions. Nothing in the messages shows that, and only a few kB are at
-stake.
+Such models are mostly statistical ones, or those of scikit-learn. Their apps often
+exchange sums, gradients or probabilities, from which the server solves or subtracts, so
+even rounding to 16 bits can ruin the result. Nothing in the messages shows that, and at
+most 256 kB per message are at stake.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
 import torch
 
-from fl_lowrank.defaults import MAX_SMALL_ENTRIES
+from fl_lowrank.defaults import (
+    MAX_SMALL_ENTRIES,
+    PRESETS,
+    Preset,
+    SpecPair,
+    selects_default_downlink,
+)
 from fl_lowrank.wire.payloads import Layout
+
+from .downlink_setting import parse_downlink
+from .uplink import LOSSLESS
+
+if TYPE_CHECKING:
+    from ..settings import Settings
+
+#: ``downlink=True`` asks for compression, and gets the mildest one.
+_SWITCHED_ON = "f16()"
 
 
 def classify_model(model: Layout, so_far: bool | None) -> bool | None:
@@ -28,3 +46,35 @@ def classify_model(model: Layout, so_far: bool | None) -> bool | None:
         return False
     num_doubles = sum(array.numel for array in floats if array.dtype == torch.float64)
     return so_far or 2 * num_doubles > num_floats
+
+
+def derive_small_settings(usual: Settings) -> Settings:
+    """Return the settings for a small model in float64; only ``auto`` changes."""
+    uplink, given = usual.uplink, usual.arguments.downlink
+    if uplink is None or usual.preset_name == "compact":
+        return usual
+    specs = SpecPair(
+        LOSSLESS, _SWITCHED_ON if selects_default_downlink(given) else LOSSLESS
+    )
+    if uplink.preset_name != "compact":  # it may come from another wrapper
+        uplink = uplink.with_preset(_pin_specs(uplink.preset, specs))
+    preset = _pin_specs(PRESETS[usual.preset_name], specs)
+    downlink, variates_downlink = parse_downlink(given, uplink, preset)
+    return replace(
+        usual,
+        uplink=uplink,
+        downlink=downlink,
+        variates_downlink=variates_downlink,
+        auto_is_lossless=True,
+    )
+
+
+def _pin_specs(preset: Preset, specs: SpecPair) -> Preset:
+    """Return a preset with spec strings that none of its protections replaces."""
+    return preset.with_specs(
+        *specs,
+        with_variates=specs,
+        switched_on=specs.downlink,
+        absence_nmse=1.0,  # a target would tighten only the user's own rules
+        window_nmse=0.0,
+    )

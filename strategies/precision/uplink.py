@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord
 
 from fl_lowrank.compat.presets import upgrade_uplink
 from fl_lowrank.compressors.combinators.then import walk_compressors
-from fl_lowrank.defaults import AUTO, PRESETS, SIXTEEN_BITS, Preset
+from fl_lowrank.defaults import AUTO, PRESETS, Preset
 from fl_lowrank.feedback import ByName, Feedback
 from fl_lowrank.flower.arrays import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
@@ -107,9 +107,9 @@ class Uplink:
         return not self.is_default or bool(self.codecs[0].patterns)
 
     @property
-    def has_sixteen_bits(self) -> bool:
-        """Whether ``auto`` has selected 16 bits, for a small model in float64."""
-        return self.is_default and self.preset.uplink == SIXTEEN_BITS
+    def has_lossless_auto(self) -> bool:
+        """Whether the setting has an ``auto`` that a small model has made lossless."""
+        return self.is_default and self.preset.uplink == LOSSLESS
 
     @property
     def has_error_target(self) -> bool:

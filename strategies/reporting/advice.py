@@ -9,6 +9,7 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Any
 
+from fl_lowrank.downlink.precision import MIN_MODEL_BYTES
 from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import ModelCodec
@@ -67,6 +68,13 @@ _VARIATES = (
     "%s: the model is followed by arrays of the same shapes, like the control variates "
     "of SCAFFOLD. Their errors would bias training, so the defaults are more precise"
 )
+_SMALL_MODEL = (
+    'the model is small and in float64, so "auto" is lossless, and nothing is saved{}. '
+    "Such apps often exchange sums, gradients or probabilities, where rounding can "
+    "ruin the result"
+)
+_ORDINARY_WEIGHTS = ". If the arrays are ordinary weights, {} saves up to 4x"
+_LARGER_MODEL = '%s: the model is no longer small, so "auto" returns to the preset'
 _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s that were sent. If clients can build "
     "or load it themselves, these lines raise the overall ratio to about %.0fx, unless "
@@ -118,7 +126,7 @@ class Advice:
     suggests_replays : bool
         Whether the user has left the setting ``replays`` at its default.
     expected_low_ratios : tuple
-        The directions in which a small model gets 16 bits, which needs no table.
+        The directions whose low ratio needs no table, for a small model in float64.
     is_secure : bool
         Whether the app uses Flower's secure aggregation.
     """
@@ -234,6 +242,20 @@ class Advice:
     def explain_variates(self) -> None:
         """Say why a run with control variates saves less."""
         self.warn_once(_VARIATES, level=INFO)
+
+    def explain_small_model(self, lossless: Sequence[Direction], size: int) -> None:
+        """Say why some directions save nothing, for a model of ``size`` bytes."""
+        if self.is_secure:  # masked updates are still smaller than Flower's
+            lossless = [direction for direction in lossless if direction == "down"]
+        if lossless:
+            text = describe_small_model(lossless, size)
+            self.warn_once("%s: %s", text, level=INFO, kind=_SMALL_MODEL)
+
+    def explain_larger_model(self) -> None:
+        """Say that compression begins, if a small model has prevented it."""
+        if self.expected_low_ratios:
+            self.expected_low_ratios = ()
+            log(INFO, _LARGER_MODEL, self.who)
 
     def warn_of_lost_state(self, client: str) -> None:
         """Warn that a client does not keep its state, and name the setting."""
@@ -362,6 +384,15 @@ class Advice:
             )
             table = format_array_table([row for rows in shown.values() for row in rows])
             log(level, _LOW_RATIO, self.who, ", and ".join(ratios), table)
+
+
+def describe_small_model(lossless: Sequence[Direction], size: int) -> str:
+    """Return why a model of ``size`` bytes is lossless, and what would save bytes."""
+    links = [_DIRECTION_NAMES[direction] for direction in lossless]
+    text = _SMALL_MODEL.format(f" on the {links[0]}" if len(links) == 1 else "")
+    if size >= MIN_MODEL_BYTES:
+        text += _ORDINARY_WEIGHTS.format(", ".join(f'{x}="f16()"' for x in links))
+    return text
 
 
 def _are_usual_secure_costs(rows: _Rows) -> bool:

@@ -53,12 +53,11 @@ from ..messaging.outbox import Outbox
 from ..messaging.plain_downlink import PlainDownlink
 from ..messaging.recovery import Recovery
 from ..messaging.run_state import RunState
-from ..messaging.sixteen_bits import follow_model
 from ..nodes.waiting import unwrap_grid
 from ..precision.downlink_setting import check_codec
 from ..precision.uplink import LOSSLESS, Uplink
 from ..precision.widening import list_narrow_arrays
-from ..settings import Settings, derive_settings
+from ..settings import Settings
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 #: Stands in for ``uplink=None`` in the state. No request ever carries it.
@@ -146,8 +145,7 @@ class Run:
         self.registration_lock = Lock()
         self.replays = samples_freely if settings.replays is None else settings.replays
         self.compresses = settings.uplink is not None
-        small = derive_settings(settings.arguments, strategy, is_small_float64=True)
-        self.state = RunState(settings, settings.uplink or _NO_UPLINK, small)
+        self.state = RunState(settings, settings.uplink or _NO_UPLINK)
         self.state.in_flight.overlaps_evaluation = overlaps
         self.outbox = Outbox(self.state)
         if settings.arguments.personal and not self.compresses:
@@ -252,7 +250,7 @@ class Run:
             model = Model({"": initial})
             state.record_integers(model)
             if not has_own_loop:  # a loop may send several records
-                follow_model(state, model)
+                state.follow_model(model)
 
         self.has_begun = True
         self._checkpoint = {}

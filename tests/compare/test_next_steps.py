@@ -117,19 +117,27 @@ def test_the_settings_of_the_app_are_not_suggested_again(own, advice):
 @pytest.mark.parametrize(
     ("dtype", "preset", "advice"),
     [
-        ("float64", "default", 'uplink="identity()"'),
-        ("float64", "precise", 'uplink="identity()"'),
+        ("float64", "default", "uplink=None"),
+        ("float64", "precise", "uplink=None"),
         ("float64", "compact", "--presets default"),
         ("float32", "default", "--presets precise"),
     ],
 )
-def test_the_advice_knows_that_a_small_model_has_16_bits(
+def test_the_advice_knows_that_a_small_model_is_lossless(
     dtype, preset, advice, monkeypatch
 ):
     monkeypatch.setitem(globals(), "START", [START[0][:20].astype(dtype)])
     comparison = compare(on_server=True, on_clients=True, preset=preset)
     assert suggest_untried_setting(comparison).startswith(advice)
-    assert ("small and in float64" in str(comparison)) == ("identity" in advice)
+    report = " ".join(str(comparison).split())
+    for part in ("nothing is saved.", 'uplink="f16()", downlink="f16()" saves'):
+        assert (part in report) == (advice == "uplink=None")
+
+
+def test_a_record_with_automatic_16_bits_still_gets_a_more_precise_setting():
+    runs = {PLAIN: [RunRecord()], "default": [RunRecord(auto_is_f16=True)]}
+    comparison = Comparison(2, {"default": {"preset": "default"}}, runs=runs)
+    assert suggest_untried_setting(comparison).startswith('uplink="identity()"')
 
 
 def test_the_precise_preset_is_compared_and_its_line_is_shown():

@@ -228,6 +228,26 @@ class App(Literal):
         return self.replays is True
 
     @property
+    def has_lossless_auto(self) -> bool:
+        """Whether the manual's rule for small models in float64 applies."""
+        size = wide = 0
+        for spec in self.arrays:
+            if spec.is_float:
+                entries = math.prod(spec.shape) * (2 if "complex" in spec.dtype else 1)
+                size += entries
+                wide += entries if spec.dtype in ("float64", "complex128") else 0
+        return self.preset != "compact" and size <= 32_768 and 2 * wide > size
+
+    @property
+    def has_lossless_uplink(self) -> bool:
+        if self.select_arrays("uplink rule"):
+            return False
+        # After a rule, `list_settings` writes out the default compressor.
+        if self.uplink == "auto" and not self.select_arrays("lossless rule"):
+            return self.has_lossless_auto
+        return self.uplink == "identity()"
+
+    @property
     def is_single_round(self) -> bool:
         """Whether the server is started for one round, which may then be lossless."""
         return 1 in (self.num_rounds, self.resume_after + self.is_killed)

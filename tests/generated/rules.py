@@ -94,7 +94,7 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
         feedback=["ef", "plain"],
         num_rounds=[3, 4],
     ),
-    "16 bits": draw_ordinary_apps(
+    "lossless in float64": draw_ordinary_apps(
         arrays=[(ArraySpec((256, 128), "float64"),)], **_FLOAT64
     ),
     "preset in float64": draw_ordinary_apps(

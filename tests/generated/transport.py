@@ -270,7 +270,7 @@ class WatchedProxy(LocalProxy):
             size = _count_bytes(unpack_request(tensors)[1].values())
         app = self.record.app
         model = job.model
-        if app.uplink != "identity()" or app.select_arrays("uplink rule"):
+        if not app.has_lossless_uplink:
             # With a lossy uplink, floats are sent in their initial dtypes.
             floats = (i for i in model if app.arrays[i].dtype.startswith("float"))
             floats = [i for i in floats if app.arrays[i].is_float]

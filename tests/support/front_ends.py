@@ -45,7 +45,9 @@ class Outcome:
     @property
     def downlink(self):
         downlink = self.run.state.downlink
-        return str(downlink.server.requirements.spec) if downlink.compresses else None
+        if not downlink.compresses or downlink.is_paused:
+            return None
+        return str(downlink.server.requirements.spec)
 
 
 def _create_strategy(front_end, name, initial):

@@ -248,7 +248,7 @@ class SecureAggregation:
         """Say what clients send, and name the unset settings that would pack it all."""
         state, width = self.calls.run.state, self._narrowest.width
         unset = []
-        if not state.uplink.is_lossless:
+        if state.uplink.is_default or not state.uplink.is_lossless:
             unset.append('uplink="identity()"')
         if state.settings.auto_downlink or state.settings.downlink is not None:
             unset.append("downlink=None")

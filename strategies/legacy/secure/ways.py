@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fl_lowrank.compressors import F16
+from fl_lowrank.compressors import F16, Identity
 from fl_lowrank.defaults import PRESETS
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import EF, ByName, Plain
@@ -107,12 +107,12 @@ def check_settings(settings: Settings) -> None:
     uplink = settings.uplink
     assert uplink is not None
     compressors = (c for codec in uplink.codecs for c in codec.compressors)
-    is_rounded = all(isinstance(compressor, F16) for compressor in compressors)
+    is_dense = all(isinstance(c, F16 | Identity) for c in compressors)
     feedback = settings.feedback
     methods = (
         dict(feedback.rules).values() if isinstance(feedback, ByName) else [feedback]
     )
-    if not (settings.auto_uplink or uplink.is_lossless or is_rounded):
+    if not (settings.auto_uplink or is_dense):
         expected, found = 'uplink="auto", "identity()" or None', f'"{uplink.codec}"'
         advice = "Choose the precision with preset="
     elif not all(isinstance(method, EF | Plain) for method in methods):
@@ -137,7 +137,8 @@ def select_narrowest(state: RunState, ranges: Ranges, *, lacks_bits: bool) -> Wa
     """
     settings = state.settings
     is_downlink_off = settings.downlink is None and not settings.auto_downlink
-    if (state.uplink.is_lossless and is_downlink_off) or not ranges.allows_differences:
+    is_uplink_off = state.uplink.is_lossless and not state.uplink.is_default
+    if (is_uplink_off and is_downlink_off) or not ranges.allows_differences:
         return Way(Width.PACKED, Cause.SECURE_NO_DIFFERENCES)
     if settings.is_private:
         return Way(Width.FULL, Cause.SECURE_PRIVATE)

@@ -17,8 +17,8 @@ from tests.generated.record import Record
 
 
 def _promises_plain_run(app: App) -> bool:
-    has_rule = app.select_arrays("uplink rule") or app.select_arrays("downlink rule")
-    if app.uplink != "identity()" or app.downlink not in (None, "auto") or has_rule:
+    has_rule = app.select_arrays("downlink rule")
+    if not app.has_lossless_uplink or app.downlink not in (None, "auto") or has_rule:
         return False
     if app.downlink and app.select_arrays("lossless rule"):
         return False  # after a rule, "auto" stands for the default compressor

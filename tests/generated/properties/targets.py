@@ -131,7 +131,7 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
 
 
 def check_small_models(record: Record) -> Iterator[str]:
-    """Updates in float64 get 16 bits up to 32,768 entries, and fewer beyond."""
+    """Updates in float64 are lossless up to 32,768 entries, and compressed beyond."""
     app = record.app
     in_float32 = tuple(replace(spec, dtype="float32") for spec in app.arrays)
     is_ordinary = replace(app, arrays=in_float32).has_ordinary_weights
@@ -144,14 +144,15 @@ def check_small_models(record: Record) -> Iterator[str]:
         call = turn.call
         if call.decoded is None:
             continue
-        if size <= 32_768 and app.preset != "compact":
+        if app.has_lossless_auto:
             exact = _compute_exact_reply(app, turn)
-            limit = 2.0**-22 * compute_distance(exact, call.sent)
-            require(
-                compute_distance(exact, call.decoded) <= limit, "below 16 bits", call
-            )
-            require(call.bytes_up <= 2.2 * size, "above 16 bits", call)
-            yield "16 bits"
+            limit = 1e-24 * compute_distance(exact, call.sent)
+            require(compute_distance(exact, call.decoded) <= limit, "lossy", call)
+            require(call.bytes_up <= 8 * size + FRAMING_BYTES, "too large", call)
+            if app.downlink == "auto":
+                error = compute_distance(call.sent, call.received)
+                require(error == 0.0, "a lossy model", call)
+            yield "lossless in float64"
         else:
             require(call.bytes_up < 1.5 * size, "the preset is not used", call)
             yield "preset in float64"

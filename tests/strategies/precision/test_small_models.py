@@ -1,8 +1,9 @@
-"""For a small model in float64, ``auto`` means 16 bits."""
+"""For a small model in float64, ``auto`` is lossless."""
 
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, 
 
 from fl_lowrank.flower.arrays import Model
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.messaging.requests import RequestBuilder
 from fl_lowrank.strategies.messaging.run_state import RunState
 from fl_lowrank.strategies.precision.small_models import classify_model
 from fl_lowrank.strategies.running.run import Run
@@ -20,7 +22,7 @@ SMALL = draw_model((10, 600), (10,), dtype="float64")
 TINY = draw_model((9, 124), (9,), dtype="float64")
 LARGE = draw_model((200, 200), dtype="float64")
 SINGLE = draw_model((10, 600), (10,))
-F16, TOPK = "f16()", "topk(fraction=0.3)"
+IDENTITY, F16, TOPK = "identity()", "f16()", "topk(fraction=0.3)"
 REASON = "small and in float64"
 
 
@@ -52,32 +54,49 @@ def test_the_first_types_and_the_largest_size_decide(models, expected):
 
 @pytest.mark.parametrize("model", [SMALL, TINY], ids=["small", "tiny"])
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_every_front_end_sends_16_bits_and_says_so_once(front_end, model, caplog):
+def test_every_front_end_is_lossless_and_says_so_once(front_end, model, caplog):
     caplog.set_level(logging.INFO, "flwr")
     outcome = run_front_end(front_end, model, num_rounds=3)
     outcome.run.state.log_summary()
-    assert (outcome.uplinks, outcome.downlink) == ([F16], F16)
-    assert np.array_equal(outcome.received[0][0], model[0]) == (model is TINY)
-    np.testing.assert_allclose(outcome.received[0][0], model[0], rtol=2**-10)
-    assert 3.0 < outcome.run.state.ledger.compute_ratio("up") < 4.5
-    assert caplog.text.count(REASON) == 1
+    assert (outcome.uplinks, outcome.downlink) == ([IDENTITY], None)
+    np.testing.assert_equal(outcome.received[0], model)
+    if front_end != "FedBuff":  # which discounts stale updates
+        expected = take_step(take_step(take_step(model)))
+        np.testing.assert_allclose(outcome.final[0], expected[0], rtol=0, atol=1e-14)
+    assert caplog.text.count(REASON) == caplog.text.count("nothing is saved.") == 1
+    assert ('uplink="f16()", downlink="f16()"' in caplog.text) == (model is SMALL)
     assert "ratio is only" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("settings", "link"),
+    [
+        ({"uplink": TOPK}, "downlink"),
+        ({"downlink": True}, "uplink"),
+        ({"uplink": F16, "downlink": F16}, None),
+    ],
+)
+def test_the_log_names_only_the_lossless_direction(settings, link, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    run_front_end("Compressed", SMALL, **settings)
+    for part in (REASON, f"saved on the {link}", f'weights, {link}="f16()" saves'):
+        assert (part in caplog.text) == (link is not None)
 
 
 @pytest.mark.parametrize(
     ("settings", "uplink", "downlink"),
     [
-        ({"preset": "precise"}, F16, F16),
-        ({"downlink": True}, F16, F16),
-        ({"downlink": True, "strategy": "FedAdam"}, F16, F16),
-        ({"feedback": "plain"}, F16, F16),
-        ({"feedback": "ef21"}, F16, F16),
-        ({"uplink": Compressed(FedAvg(), preset="precise").uplink}, F16, F16),
-        ({"uplink": f"1: {TOPK}; *: auto"}, f"1: {TOPK}; *: {F16}", F16),
-        ({"downlink": f"1: {TOPK}; *: auto"}, F16, f"1: {TOPK}; *: {F16}"),
-        ({"uplink": TOPK}, TOPK, F16),
-        ({"downlink": TOPK}, F16, TOPK),
-        ({"num_rounds": 1}, "identity()", F16),
+        ({"preset": "precise"}, IDENTITY, None),
+        ({"downlink": True}, IDENTITY, F16),
+        ({"downlink": True, "strategy": "FedAdam"}, IDENTITY, F16),
+        ({"feedback": "plain"}, IDENTITY, None),
+        ({"feedback": "ef21"}, IDENTITY, None),
+        ({"uplink": Compressed(FedAvg(), preset="precise").uplink}, IDENTITY, None),
+        ({"uplink": f"1: {TOPK}; *: auto"}, f"1: {TOPK}; *: {IDENTITY}", None),
+        ({"downlink": f"1: {TOPK}; *: auto"}, IDENTITY, f"1: {TOPK}; *: {IDENTITY}"),
+        ({"uplink": TOPK}, TOPK, None),
+        ({"downlink": TOPK}, IDENTITY, TOPK),
+        ({"num_rounds": 1}, IDENTITY, None),
     ],
 )
 def test_only_auto_changes(settings, uplink, downlink):
@@ -90,7 +109,17 @@ def test_the_counts_and_sums_of_a_tiny_model_stay_exact(front_end):
     totals = [np.array([5001.0]), np.array([9_951_991.0, -15_003.0, 7.0])]
     zeros = [np.zeros_like(x) for x in totals]
     outcome = run_front_end(front_end, zeros, step=lambda arrays: totals)
-    assert outcome.uplinks == [F16]
+    np.testing.assert_equal(outcome.received[-1], totals)
+
+
+def test_clients_keep_short_arrays_exact_for_a_server_of_release_0_14(monkeypatch):
+    def add_option(*args, add=RequestBuilder.add_client):
+        return replace(add(*args), keeps_short_arrays=True)
+
+    monkeypatch.setattr(RequestBuilder, "add_client", add_option)
+    totals = [np.array([5001.0]), np.array([9_951_991.0, -15_003.0, 7.0])]
+    zeros = [np.zeros_like(x) for x in totals]
+    outcome = run_front_end("Compressed", zeros, step=lambda _: totals, uplink=F16)
     np.testing.assert_equal(outcome.received[-1], totals)
 
 
@@ -100,13 +129,15 @@ def test_integers_that_averaging_converts_do_not_end_the_choice(front_end):
         return [*take_step(arrays[:-1]), arrays[-1] + 1]
 
     outcome = run_front_end(front_end, [*SMALL, np.arange(40_000)], step=step)
-    assert (outcome.uplinks, outcome.downlink) == ([F16], F16)
+    assert (outcome.uplinks, outcome.downlink) == ([IDENTITY], None)
 
 
-def test_control_variates_do_not_loosen_the_choice():
-    outcome = run_front_end("Compressed", SMALL + [np.zeros_like(x) for x in SMALL])
+@pytest.mark.parametrize(("downlink", "expected"), [("auto", None), (True, F16)])
+def test_control_variates_do_not_change_the_choice(downlink, expected):
+    model = SMALL + [np.zeros_like(x) for x in SMALL]
+    outcome = run_front_end("Compressed", model, downlink=downlink)
     assert outcome.run.state.precision.has_variates
-    assert (outcome.uplinks, outcome.downlink) == ([F16], F16)
+    assert (outcome.uplinks, outcome.downlink) == ([IDENTITY], expected)
 
 
 def test_client_side_clipping_keeps_its_safe_uplink():
@@ -114,7 +145,7 @@ def test_client_side_clipping_keeps_its_safe_uplink():
     run = Run(Compressed(inner)._run_settings, inner)
     run.begin(ArrayRecord(SMALL))
     assert str(run.state.uplink.codec) == f"*: {TOPK}"
-    assert str(run.settings.downlink) == F16
+    assert run.settings.downlink is None
 
 
 @pytest.mark.parametrize(
@@ -134,7 +165,7 @@ def test_the_preset_returns_for_good_after_a_placeholder(front_end, tmp_path):
 
     path, placeholder = tmp_path / "run.ckpt", [np.zeros(1)]
     outcome = run_front_end(front_end, placeholder, step=step, checkpoint=path)
-    assert outcome.uplinks[0] == F16
+    assert outcome.uplinks[0] == IDENTITY
     del outcome.requests[:2]
     assert has_preset(outcome)
     resumed = run_front_end(
@@ -156,7 +187,7 @@ def test_a_resumed_run_keeps_its_choice(front_end, is_old, tmp_path, monkeypatch
     run_front_end(front_end, SMALL, checkpoint=path)
     resumed = run_front_end(front_end, SMALL, num_rounds=3, resume=path)
     assert has_preset(resumed) == is_old
-    assert ((resumed.uplinks, resumed.downlink) == ([F16], F16)) != is_old
+    assert ((resumed.uplinks, resumed.downlink) == ([IDENTITY], None)) != is_old
 
 
 def test_a_loop_that_resumes_with_a_widened_model_keeps_its_preset(tmp_path):

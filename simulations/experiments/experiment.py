@@ -46,6 +46,8 @@ class Experiment:
         labelled by its uplink.
     description : str
         One line for the help.
+    other_task_note : str
+        Printed below the report if the user has changed the dataset or the model.
     """
 
     num_clients: int
@@ -53,6 +55,7 @@ class Experiment:
     settings: Mapping[str, Mapping[str, Any]] = field(default_factory=lambda: {"": {}})
     seeds: tuple[int, ...] = (0,)
     description: str = ""
+    other_task_note: str = ""
 
     @property
     def compared(self) -> frozenset[str]:
@@ -100,6 +103,12 @@ class Experiment:
             run = f"{folders[setting]}/seed-{settings.seed}"
             found.append(Run(run, setting, clients, settings))
         return found
+
+    def select_note(self, runs: Iterable[Run]) -> str:
+        """Return `other_task_note` if it applies to any of the runs, or else ""."""
+        own_task = self.common.get("dataset"), self.common.get("model")
+        tasks = {(run.settings.dataset, run.settings.model) for run in runs}
+        return "" if tasks == {own_task} else self.other_task_note
 
     def _check(self, keys: Iterable[str]) -> None:
         plain = dict(self._configs({}))

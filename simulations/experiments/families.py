@@ -32,4 +32,9 @@ FAMILIES = Experiment(
         "sparse dithering": {"uplink": "sparse_dithering(nu=0.99)"},
         "importance": {"uplink": _IMPORTANCE},
     },
+    other_task_note=(
+        "The families' spec strings were tuned for equal bytes on the built-in task, "
+        "an MLP on Fashion-MNIST. Their bytes may differ on this task, so compare the "
+        "accuracy against the traffic in plot.png."
+    ),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
     evaluations over a faint trace of the raw values. One panel zooms in on the second
     half of the rounds, to separate curves that end close together. With a virtual clock
     that panel shows time instead, because the length of a round depends on the
-    strategy.
+    strategy. With several seeds, a band spans their lowest and highest values.
     """
     half = max(summary.num_rounds for summary in summaries) / 2
     by_loss = all(summary.is_text for summary in summaries)
@@ -49,6 +50,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             curves[summary.name] = _curve(summary, by_loss, x, shown)
     means = f" (running mean of {NUM_LAST})" if any(map(_is_long, summaries)) else ""
     ylabel = f"Test {'loss' if by_loss else 'accuracy'}{means}"
+    ylabel += _describe_bands(summaries)
     panels = [
         Panel("Round", ylabel, rounds),
         Panel("Round (second half of the run)", ylabel, at_end),
@@ -73,15 +75,16 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
     by_bytes: dict[str, Curve] = {}
     for summary in summaries:
         at = summary.evaluated_rounds
+        by_seed = summary.read_evaluations("accuracy")
         for curves, x in (
             (by_time, 60.0 * summary.hours if has_clock else at),
             (by_bytes, summary.megabytes_sent),
         ):
-            curves[summary.name] = Curve(x[at > 0], summary.accuracy[at > 0])
+            curves[summary.name] = _average_seeds(x[at > 0], by_seed[:, at > 0])
     panels = [
         Panel(
             "Simulated time (minutes)" if has_clock else "Round",
-            "Test accuracy",
+            "Test accuracy" + _describe_bands(summaries),
             by_time,
         ),
         Panel("Uplink + downlink traffic (MB)", "", by_bytes),
@@ -100,11 +103,23 @@ def running_mean(values: NDArray[np.float64], window: int) -> NDArray[np.float64
 def _curve(
     summary: Summary, by_loss: bool, x: NDArray[Any], shown: NDArray[np.bool_]
 ) -> Curve:
-    measured = summary.loss if by_loss else summary.accuracy
+    by_seed = summary.read_evaluations("loss" if by_loss else "accuracy")
+    measured = _average_seeds(x[shown], by_seed[:, shown])
     if not _is_long(summary):
-        return Curve(x[shown], measured[shown])
-    smooth = running_mean(measured, NUM_LAST)
-    return Curve(x[shown], smooth[shown], pale=measured[shown])
+        return measured
+    smooth = np.array([running_mean(values, NUM_LAST) for values in by_seed])
+    return replace(_average_seeds(x[shown], smooth[:, shown]), pale=measured.y)
+
+
+def _average_seeds(x: NDArray[Any], by_seed: NDArray[np.float64]) -> Curve:
+    """Return the mean curve, with the range of the seeds if there are several."""
+    spread = (by_seed.min(axis=0), by_seed.max(axis=0)) if len(by_seed) > 1 else None
+    return Curve(x, by_seed.mean(axis=0), spread=spread)
+
+
+def _describe_bands(summaries: Sequence[Summary]) -> str:
+    has_bands = any(len(summary.runs) > 1 for summary in summaries)
+    return "\nBands: range of the seeds" if has_bands else ""
 
 
 def _is_long(summary: Summary) -> bool:

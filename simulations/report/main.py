@@ -111,7 +111,7 @@ def _choose_target(summaries: Sequence[Summary], level: float) -> float:
 
 
 def _training_table(summaries: Sequence[Summary], target: float) -> Table:
-    """Tabulate the model quality of each setting, and the time spent on compression."""
+    """Tabulate the model quality of each setting, its compression error, and times."""
     is_text = all(summary.is_text for summary in summaries)
     if is_text:
         headers = ["Test loss"]
@@ -123,12 +123,14 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
         caption = f"Test accuracy: {_describe_average(summaries)}"
     if any(len(summary.runs) > 1 for summary in summaries):
         caption += ", ± standard deviation over seeds"
-    headers += ["Encoding and\ndecoding (s)", "Wall\ntime (s)"]
+    caption += ".\nnmse: mean squared compression error, relative to the squared norm"
+    headers += ["Uplink\nnmse", "Encoding and\ndecoding (s)", "Wall\ntime (s)"]
     table = new_table(headers, f"{caption}.", title="Training")
     for summary in summaries:
         table.add_row(
             Text(_label(summary)),
             *((_loss(summary),) if is_text else _accuracy(summary, target)),
+            "-" if summary.nmse is None else f"{summary.nmse:.3g}",
             f"{summary.codec_seconds:.1f}",
             f"{summary.wall_seconds:.0f}" if summary.wall_seconds else "-",
         )

@@ -74,12 +74,12 @@ class Summary:
     @property
     def accuracy(self) -> NDArray[np.float64]:
         """Mean test accuracy over seeds, by evaluated round."""
-        return self._evaluations("accuracy").mean(axis=0)
+        return self.read_evaluations("accuracy").mean(axis=0)
 
     @property
     def loss(self) -> NDArray[np.float64]:
         """Mean test loss over seeds, by evaluated round."""
-        return self._evaluations("loss").mean(axis=0)
+        return self.read_evaluations("loss").mean(axis=0)
 
     @property
     def num_averaged(self) -> int:
@@ -99,7 +99,7 @@ class Summary:
     @property
     def last_loss_deviation(self) -> float | None:
         """Standard deviation over seeds of the last evaluation's loss."""
-        last = self._evaluations("loss")[:, -1]
+        last = self.read_evaluations("loss")[:, -1]
         return float(last.std(ddof=1)) if len(self.runs) > 1 else None
 
     @property
@@ -144,6 +144,14 @@ class Summary:
         return dense / max(self.bytes_up + self.bytes_down + self.bytes_evaluate, 1.0)
 
     @property
+    def nmse(self) -> float | None:
+        """Mean compression error over seeds and rounds; None if none was reported."""
+        last = self.num_rounds
+        entries = (entry for rounds in self.runs for entry in rounds)
+        errors = [e["nmse"] for e in entries if "nmse" in e and e["round"] <= last]
+        return float(np.mean(errors)) if errors else None
+
+    @property
     def codec_seconds(self) -> float:
         """Seconds spent in one run on encoding (by all clients) and decoding."""
         return self._total("encode_seconds") + self._total("decode_seconds")
@@ -177,11 +185,12 @@ class Summary:
         reached = np.flatnonzero(self.accuracy >= level)
         return int(self.evaluated_rounds[reached[0]]) if len(reached) else None
 
-    def _last(self) -> NDArray[np.float64]:
-        return self._evaluations("accuracy")[:, -self.num_averaged :].mean(axis=1)
-
-    def _evaluations(self, key: str) -> NDArray[np.float64]:
+    def read_evaluations(self, key: str) -> NDArray[np.float64]:
+        """Return a metric by seed and evaluated round."""
         return self._table(key)[:, self.evaluated_rounds]
+
+    def _last(self) -> NDArray[np.float64]:
+        return self.read_evaluations("accuracy")[:, -self.num_averaged :].mean(axis=1)
 
     def _megabytes(self, key: str) -> NDArray[np.float64]:
         by_round = self._table(key).mean(axis=0).cumsum() / 1e6

@@ -55,6 +55,7 @@ class Arguments:
     placements: Mapping[str, Placement]
     ray_address: str
     resume: bool
+    note: str = ""  # printed below the report
 
 
 def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
@@ -126,6 +127,7 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
         placements={d: place_clients(d, share, found.ray_address) for d in devices},
         ray_address=found.ray_address,
         resume=found.resume,
+        note=experiment.select_note(runs),
     )
 
 

@@ -80,6 +80,7 @@ def _run(arguments: Arguments, console: Console) -> None:
                 _announce(note, console)
             ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
+    _announce(arguments.note, console)
     console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
 
 

@@ -39,7 +39,7 @@ _DEFAULTS = f"""\
 
 `"auto"` stands for these spec strings, and for [their
 protections](presets.md). For a [small model in
-float64](presets.md#small-models-in-float64), it stands for `f16()` instead, except
+float64](presets.md#small-models-in-float64), it is lossless instead, except
 with `compact`.
 
 | Case | Uplink | Downlink |

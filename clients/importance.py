@@ -20,6 +20,7 @@ from fl_lowrank.errors import InputError, SettingError, log
 from fl_lowrank.flower.arrays import copy_to_tensors
 from fl_lowrank.model.lazy import select
 from fl_lowrank.model.survey import survey_update
+from fl_lowrank.plan.relations import UNKNOWN_SOURCE
 from fl_lowrank.plan.rules import Mode
 from fl_lowrank.runtime.default_device import device_of_app
 from fl_lowrank.types import Importance, State
@@ -77,6 +78,7 @@ class ImportanceUpdater:
         the compressed model.
         """
         assert self.gradient is not None
+        arrays = {n: x for n, x in arrays.items() if not n.endswith(UNKNOWN_SOURCE)}
         try:
             with device_of_app():
                 return self.gradient(arrays, self.message, self.context)

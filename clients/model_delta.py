@@ -22,10 +22,10 @@ from fl_lowrank.model.lazy import provide
 from fl_lowrank.model.precision import undo_rounding
 from fl_lowrank.numerics.entries import working_dtype
 from fl_lowrank.plan import relations
-from fl_lowrank.plan.facts import NameFacts, Patterns, matches
+from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.findings import Findings
 from fl_lowrank.plan.guarantees import find_endangered, find_untouched
-from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason, plan_by_name
+from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
 from fl_lowrank.plan.values import has_zeros, violates_non_negativity
 from fl_lowrank.protocol_versions import CORRECTIONS, KEPT
@@ -35,6 +35,7 @@ from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
 from .first_copies import replace_first_copies
+from .reply_names import name_arrays
 
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
 _MAX_FACTOR = 1e100  # of an update; its square must be a finite, positive float
@@ -165,7 +166,8 @@ def compute_update(
     ProtocolError
         If the reply's arrays do not match the received ones.
     InputError
-        If training has produced non-finite values, or a damaged array.
+        If training has produced non-finite values, or a damaged array, or if the
+        personal arrays cannot be identified.
     """
     settings = _read_settings(request)
     if settings.keeps_updates:
@@ -240,33 +242,18 @@ def _match_arrays(
     """
     sent = received.views
     returned = model.views
-    renamed = dict[str, str]()
     old, new = relations.sample_floats(sent), relations.sample_floats(returned)
-    # If a setting selects a new array, the array keeps that name.
-    sources = {
-        name: found
-        for name, found in relations.find_sources(old, new).items()
-        if name in sent
-        or plan_by_name(NameFacts(name, True, settings.patterns)).reason
-        is Reason.DEFAULT
-    }
-    # In a list that omits arrays, an index no longer names the received array.
-    if len(returned) < len(sent) and all(name[:1].isdigit() for name in returned):
-        sources |= relations.find_sources_in_subset(old, new, sources)
-    if settings.allows_renaming:
-        personal = [name for name in returned if matches(name, request.personal)]
-        renamed = relations.name_by_source(sources, returned, personal)
-    flat = {name: renamed.get(name, name) for name in returned}
-    copies = {flat[n] for n, found in sources.items() if flat[n] not in found}
+    names = name_arrays(received, model, old, new, settings)
+    flat, copies = names.flat, names.copies
+    renamed = {name: other for name, other in flat.items() if name != other}
     masked = relations.find_masked(old, {flat[name]: x for name, x in new.items()})
     # Masks would no longer cancel after rounding. An array that fits its own name was
     # not converted by the app, even if it resembles an array of another dtype.
     keep_dtype = masked | {flat[name] for name in _list_matched(sent, returned)}
     after = _restore_dtypes(sent, {flat[n]: x for n, x in returned.items()}, keep_dtype)
     # A personalized array counts as unchanged, so its values stay on the client.
-    for name in after:
-        if matches(name, request.personal):
-            after[name] = sent.get(name, _zeros_like(after[name]))
+    for name in names.personal:
+        after[name] = sent.get(name, _zeros_like(after[name]))
     matched = _list_matched(sent, after)
     before = {name: _zeros_like(x) for name, x in after.items()}
     before |= {name: sent[name] for name in matched}

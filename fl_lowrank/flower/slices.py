@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from numpy.typing import NDArray
 
 from ..errors import WireError
+from ..plan.alignment import is_list
 from ..plan.relations import find_deltas, is_derived, sample_floats
 from ..wire.payloads import Layout
 from .arrays import Model, layout_of_views, record_of_views
@@ -37,6 +38,11 @@ def find_slices(received: Model, returned: Model) -> Layout:
         size = sum(new[name].size for name in found | find_deltas(old, new))
         if 2 * size > sum(x.size for x in returned.views.values()):
             found = set(slices)
+    # In a list that has shifted, a vector of ones resembles a slice of any longer one.
+    vectors = {x.shape for x in received.views.values() if x.ndim == 1}
+    has_list = any(is_list(record.names) for record in returned.records)
+    if has_list and all(slices[name].shape in vectors for name in found):
+        return {}
     return layout_of_views({name: x for name, x in slices.items() if name in found})
 
 

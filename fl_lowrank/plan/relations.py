@@ -12,8 +12,14 @@ from numpy.typing import NDArray
 
 from ..sampling import Arrays, Entries, sample_entries
 
+#: Follows the name of a returned array that is not the received array of that name.
+UNKNOWN_SOURCE = " (reply)"
+
 _NEARER = 4.0  # required ratio of squared distances, to decide what an array is near to
 _SOMEWHAT_NEARER = 1.2  # above the sampling error of that ratio
+_FAR_NEARER = 16.0  # that ratio where no variance is explained, as near a constant
+_MIN_CORRELATION = 0.5  # of an array with the one that it has grown from
+_PRODUCT_ERROR = 1e-12  # bounds the relative rounding error of a product of samples
 _MIN_ENTRIES = 8  # smaller arrays are not matched with others
 #: Beyond this many arrays of one shape, comparing all pairs would take too long.
 _MAX_SAME_SHAPE = 1000
@@ -67,6 +73,12 @@ def _square(x: Entries) -> float:
         return float(np.sum(x * x))
 
 
+def _measure_rows(rows: Entries, x: Entries) -> Entries:
+    """Return the squared distance of each row to ``x``."""
+    with np.errstate(over="ignore"):
+        return np.asarray(np.sum((rows - x) ** 2, 1))
+
+
 def _group_by_shape(samples: Samples) -> dict[tuple[int, ...], list[str]]:
     groups = dict[tuple[int, ...], list[str]]()
     for name, sample in samples.items():
@@ -89,19 +101,21 @@ def find_sources(received: Samples, returned: Samples) -> dict[str, list[str]]:
         new = np.stack([returned[name].entries for name in names])
         with np.errstate(over="ignore", invalid="ignore"):
             variances = new.var(1) * new.shape[1]
-            # One matrix product gives the distances of all pairs cheaply. Centering
-            # first avoids cancellation, so that equal arrays have distance 0.
-            new, old = new - old.mean(0), old - old.mean(0)
-            squares = np.sum(new**2, 1)[:, None] + np.sum(old**2, 1)
-            distances = (squares - 2.0 * new @ old.T).clip(0.0)
-        for name, row, variance in zip(names, distances, variances, strict=True):
+            # One matrix product rules out most pairs cheaply. It gives only lower
+            # bounds, because its rounding error can exceed a tiny array.
+            x, y = new - old.mean(0), old - old.mean(0)
+            squares = np.sum(x**2, 1)[:, None] + np.sum(y**2, 1)
+            bounds = ((1.0 - _PRODUCT_ERROR) * squares - 2.0 * x @ y.T).clip(0.0)
+        for name, row, variance in zip(names, bounds, variances, strict=True):
             to_own = math.inf
             if name in received and received[name].shape == shape:
                 to_own = _square(returned[name].entries - received[name].entries)
-            near = np.flatnonzero(_NEARER * row < min(to_own, variance))
-            if len(near):
-                nearest = near[row[near] <= _NEARER * row[near].min()]
-                order = nearest[np.argsort(row[nearest], kind="stable")]
+            limit = min(to_own, variance) / _NEARER
+            near = np.flatnonzero(row < limit)
+            distances = _measure_rows(old[near], returned[name].entries)
+            if (distances < limit).any():
+                is_best = (distances < limit) & (distances <= _NEARER * distances.min())
+                order = near[is_best][np.argsort(distances[is_best], kind="stable")]
                 sources[name] = [others[i] for i in order]
             elif _NEARER * to_own < variance:
                 sources[name] = [name]
@@ -141,7 +155,7 @@ def find_sources_in_subset(
 
     If as many matrices of one shape are left on both sides, they correspond in order.
     """
-    used = {found[0] for found in sources.values()}
+    used = {found[0] for found in sources.values() if found}
     unused = _group_by_shape({n: x for n, x in received.items() if n not in used})
     left = _group_by_shape({n: x for n, x in returned.items() if n not in sources})
     return {
@@ -152,29 +166,86 @@ def find_sources_in_subset(
     }
 
 
+def find_misplaced(
+    received: Samples,
+    returned: Samples,
+    places: Mapping[str, str],
+    wanted: Collection[str],
+) -> tuple[str, str] | None:
+    """Find an array that seems to be a ``wanted`` one in another's place; return both.
+
+    ``places`` has the received array that each returned one is taken for. A misplaced
+    array is far nearer to the wanted array, which is either missing or exchanged with
+    it. Unlike `find_sources`, this also notices arrays that start as constants.
+    """
+    holders = {place: name for name, place in places.items() if name in returned}
+    old = {
+        name: received[place]
+        for place, name in holders.items()
+        if place in received and received[place].shape == returned[name].shape
+    }
+    suspects = dict[str, str]()
+    groups = _group_by_shape({n: x for n, x in received.items() if n in wanted})
+    for shape, names in _group_by_shape(old).items():
+        others = groups.get(shape, [])[:_MAX_SAME_SHAPE]
+        if not others or math.prod(shape) < _MIN_ENTRIES:
+            continue
+        rows = np.stack([received[other].entries for other in others])
+        for name in names:
+            if places[name] in wanted or is_related(old[name], returned[name]):
+                continue
+            own, x = old[name].entries, returned[name].entries
+            for i in np.flatnonzero(
+                _FAR_NEARER * _measure_rows(rows, x) < _square(x - own)
+            ):
+                holder = holders.get(others[i])
+                if holder in old:
+                    y = returned[holder].entries
+                    if _FAR_NEARER * _square(y - own) >= _square(y - rows[i]):
+                        continue
+                suspects.setdefault(name, others[i])
+    if not suspects:
+        return None
+    # In a reply of deltas, all arrays are near those that start at zero.
+    rest = {n: returned[n] for n in old if n not in suspects and len(old[n].shape) > 1}
+    num_delta_entries = sum(rest[name].size for name in find_deltas(old, rest))
+    has_deltas = 2 * num_delta_entries > sum(x.size for x in rest.values())
+    return None if has_deltas else next(iter(suspects.items()))
+
+
 def name_by_source(
-    sources: Mapping[str, list[str]], returned: Arrays, fixed: Collection[str] = ()
+    sources: Mapping[str, list[str]], returned: Arrays, settled: Collection[str] = ()
 ) -> dict[str, str]:
     """Return new names for the arrays of a reply that derive from other arrays.
 
     An array is named after its source, so that settings, residuals and findings follow
-    the array wherever the reply puts it. Each source is used once. An array without a
-    source gets an unused name if its own is taken, or if most of the reply has moved;
-    only the ``fixed`` names are trusted then.
+    the array wherever the reply puts it. Each source is used once. The ``settled``
+    arrays, which are in the place of a received one, can only exchange places or take
+    a vacant one. An array without a source gets an unused name if its own is taken, or
+    if most of the reply has moved.
     """
-    taken = {name for name, found in sources.items() if found == [name]}
-    renamed = dict[str, str]()
-    for name, found in sources.items():
-        if source := next((other for other in found if other not in taken), None):
-            renamed[name] = source
-            taken.add(source)
+    confirmed = {name for name, found in sources.items() if found == [name]}
+    staying = confirmed | {name for name in settled if name not in sources}
+    while True:
+        renamed, taken = dict[str, str](), set(confirmed)
+        for name, found in sources.items():
+            free = [other for other in found if other not in taken]
+            if name in settled:
+                free = [other for other in free if other not in staying]
+            if free and name not in staying:
+                renamed[name] = free[0]
+                taken.add(free[0])
+        stuck = set(settled) - staying - renamed.keys()
+        if not stuck:
+            break
+        staying |= stuck
     moved = sum(returned[name].size for name in renamed)
     is_rearranged = 2 * moved > sum(x.size for x in returned.values())
     for name in returned:
-        if name in renamed or sources.get(name) == [name]:
+        if name in renamed or name in confirmed or name.endswith(UNKNOWN_SOURCE):
             continue
-        if name in taken or (is_rearranged and name not in fixed):
-            renamed[name] = f"{name} (reply)"
+        if name in taken or is_rearranged:
+            renamed[name] = name + UNKNOWN_SOURCE
     return renamed
 
 
@@ -197,6 +268,15 @@ def is_derived(received: Sample, returned: Sample) -> bool:
     """Return whether an array is much nearer to the received one than to zero."""
     to_own, to_zero = _measure_distances(received, returned)
     return _NEARER * to_own <= to_zero
+
+
+def is_related(received: Sample, returned: Sample | None) -> bool:
+    """Return whether an array correlates with the received one, at whatever scale."""
+    if returned is None or returned.shape != received.shape:
+        return False
+    with np.errstate(over="ignore", invalid="ignore"):
+        x, y = (s.entries - s.entries.mean() for s in (received, returned))
+        return bool(x @ y > _MIN_CORRELATION * math.sqrt(_square(x) * _square(y)))
 
 
 def _measure_distances(received: Sample, returned: Sample) -> tuple[float, float]:

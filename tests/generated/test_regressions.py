@@ -418,9 +418,8 @@ def test_weights_that_collapse_at_once_keep_their_unchanged_entries() -> None:
     check_app(App((array,), strategy="custom", uplink="sign()", rates="by client"))
 
 
-@pytest.mark.xfail(strict=True, raises=Violation, reason="it is taken for the other")
 def test_an_array_that_comes_to_resemble_another_keeps_its_own_residual() -> None:
-    """In round 4, array 3 is sent as an update of array 4, with that one's residual."""
+    """In round 4, array 3 is nearest to the received array 4, which stays in place."""
     check_app(
         App(
             arrays=(

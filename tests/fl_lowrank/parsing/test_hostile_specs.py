@@ -174,6 +174,14 @@ def test_the_number_of_rules_is_bounded() -> None:
         fll.parse_rules("; ".join(["a: f16()"] * (MAX_RULES + 1)))
 
 
+@pytest.mark.parametrize("setting", ["exact", "personal"])
+@pytest.mark.parametrize("patterns", [("a",) * 300, ("a" * 100,) * 100])
+def test_the_setting_with_too_many_patterns_is_named(setting, patterns) -> None:
+    settings = {"exact": ("b",), "personal": ("c",), setting: patterns}
+    with pytest.raises(SettingError, match=f"shorten {setting}= .* wildcard"):
+        Request(1, bytes(16), 1, (1, 1), 0, 0, 1.0, 1.0, **settings).pack()
+
+
 def test_the_number_of_exact_patterns_is_bounded() -> None:
     request = Request(1, bytes(16), 1, (1, 1), 0, 0, 1.0, 1.0, exact=("*a",) * 256)
     data = request.pack()

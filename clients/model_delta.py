@@ -27,7 +27,7 @@ from fl_lowrank.plan.findings import Findings
 from fl_lowrank.plan.guarantees import find_endangered, find_untouched
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.plan.values import has_zeros, violates_non_negativity
+from fl_lowrank.plan.values import has_zeros, is_infinite, violates_non_negativity
 from fl_lowrank.protocol_versions import CORRECTIONS, KEPT
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.types import Tensors, all_finite
@@ -193,9 +193,18 @@ def compute_update(
             # An exact array has no update, but diverged training must be rejected.
             t = replace(layout[name], dtype=torch.float64)
             weighted_update(before, after, {name: t}, 1.0)[name]  # raises for NaN
+        elif plan.reason is Reason.RESHAPED and request.keeps_values:
+            _check_converted(name, arrays.received[name], after[name])
         elif plan.base is None:  # a delta or a new array is its own update
             before[name] = _zeros_like(after[name])
     return trained, weighted_update(before, after, trained.lossy, factor)
+
+
+def _check_converted(name: str, sent: NDArray[Any], returned: NDArray[Any]) -> None:
+    """Reject diverged training in an array that is exact only for its dtype."""
+    if sent.shape == returned.shape and not is_infinite(sent, returned):
+        layout = {name: TensorLayout(sent.shape, torch.float64)}
+        weighted_update({name: sent}, {name: returned}, layout, 1.0)[name]
 
 
 def _read_settings(request: Request) -> UplinkSettings:
@@ -250,6 +259,8 @@ def _match_arrays(
     # Masks would no longer cancel after rounding. An array that fits its own name was
     # not converted by the app, even if it resembles an array of another dtype.
     keep_dtype = masked | {flat[name] for name in _list_matched(sent, returned)}
+    if request.keeps_values:
+        keep_dtype.update(flat.values())
     after = _restore_dtypes(sent, {flat[n]: x for n, x in returned.items()}, keep_dtype)
     # A personalized array counts as unchanged, so its values stay on the client.
     for name in names.personal:
@@ -259,7 +270,8 @@ def _match_arrays(
     before |= {name: sent[name] for name in matched}
     after |= replace_first_copies(first_copies, sent, after, matched)
     compressed, _ = split_lossy_and_exact(received.layout, request.exact)
-    rounded = undo_rounding(sent, after, [n for n in matched if n in compressed])
+    examined = [] if request.keeps_values else [n for n in matched if n in compressed]
+    rounded = undo_rounding(sent, after, examined)
     after |= rounded
     auxiliary = {r.prefix + name for r in received.records[1:] for name in r.names}
     arrays = TrainedArrays(

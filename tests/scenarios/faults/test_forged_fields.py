@@ -168,6 +168,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "stateless_nmse": NUMBERS,
     "asks_omitted_bits": st.booleans(),
     "keeps_short_arrays": st.booleans(),
+    "keeps_values": st.booleans(),
     "asks_nmse": st.booleans(),
 }
 

@@ -27,11 +27,10 @@ def build_custom_model(
             raise SimulationError(
                 f"expected a torch.nn.Module as result, found {type(model).__name__}."
             )
-        model.cpu()
         if any(map(nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
             model.eval()  # lazy layers create their weights in the first call
             model(torch.zeros(2, *input_shape))
-        return model
+        return model.cpu()
 
 
 def _call_builder(

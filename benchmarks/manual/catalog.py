@@ -8,6 +8,7 @@ from .comparison import COMPARISON
 from .cross_device import CROSS_DEVICE
 from .deployment import OVERHEAD, SLOW_LINKS
 from .fine_tuning import EXAMPLE, PRETRAINED
+from .first_messages import PRETRAINED_CNNS
 from .fresh_processes import FRESH_PROCESSES
 from .large_deployment import LARGE_DEPLOYMENT
 from .large_training import LARGE_TRAINING
@@ -32,6 +33,7 @@ BENCHMARKS = {
     "tables": TABLES,
     "large-models": RAM,
     "pretrained": PRETRAINED,
+    "pretrained-cnns": PRETRAINED_CNNS,
     "example": EXAMPLE,
     "no-feedback": NO_FEEDBACK,
     "privacy": PRIVACY,

@@ -44,9 +44,9 @@ def measure_nmse(found: Tensor, true: Tensor) -> float:
 class Network:
     """Delivers models, and checks that the server knows what each client holds."""
 
-    def __init__(self, spec=DEFAULT_DOWNLINK, num_nodes=1, *, replays=True):
+    def __init__(self, spec=DEFAULT_DOWNLINK, num_nodes=1, *, replays=True, **required):
         self.server = Downlink(
-            Requirements(parse_scheduled(spec)), (), 0, replays=replays
+            Requirements(parse_scheduled(spec), **required), (), 0, replays=replays
         )
         self.num_nodes = num_nodes
         self.states = {}

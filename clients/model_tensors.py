@@ -27,7 +27,7 @@ def parse_names(model: nn.Module, names: object) -> tuple[str, ...]:
     """Return ``names=`` as a tuple; raise `SettingError` unless the model has each."""
     if isinstance(names, str | set | frozenset) or not isinstance(names, Iterable):
         msg = (
-            "build_gradient_fn: expected names to be a list, found a "
+            "build_gradient_fn: expected names to be a list, found "
             f"{type(names).__name__}; {_ADVICE}"
         )
         raise SettingError(msg)

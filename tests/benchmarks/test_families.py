@@ -20,6 +20,12 @@ def test_table_has_a_row_for_each_uplink(monkeypatch, capsys):
     rows = [line.split("│")[1:-1] for line in capsys.readouterr().out.splitlines()]
     table = {row[0].strip(): [cell.strip() for cell in row[1:]] for row in rows if row}
     assert list(table) == list(families.UPLINKS)
-    assert table["top-k"][1] == "+0.0%"
+    short = replace(task, num_rounds=3)
+    plain = families.run_uplink(short, 100, None)
+    top_k = families.run_uplink(short, 100, families.UPLINKS["top-k"])
+    percent = 100.0 * (plain.loss - top_k.loss) / top_k.loss
+    assert abs(percent) > 0.1  # or the table's rounding would hide a wrong sign
+    shown = float(table["plain Flower"][1].removesuffix("%"))
+    assert shown == pytest.approx(percent, abs=0.05)
     ratios = [int(row[2].removesuffix("x")) for row in table.values()]
     assert ratios[0] == 1 < min(ratios[1:])

@@ -47,9 +47,9 @@ def test_the_error_for_a_part_of_the_model_advises_names(names):
 @pytest.mark.parametrize(
     ("names", "found"),
     [
-        ("0.weight", "a str"),
-        (set(NAMES), "a set"),
-        (3, "a int"),
+        ("0.weight", "str"),
+        (set(NAMES), "set"),
+        (3, "int"),
         ([], r"\[\]"),
         (["0.bias", "head"], r"\[head\]"),
         (["0.bias", "0.bias"], r"\[0.bias\]"),

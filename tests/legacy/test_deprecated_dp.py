@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 from flwr.server import strategy as flower
 from flwr.server.workflow.default_workflows import default_fit_workflow
@@ -11,6 +12,9 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.strategies import Compressed
 from tests.support.legacy_secure import (
     NUM_CLIENTS,
+    Recording,
+    create_model,
+    draw_update,
     federate,
     list_warnings,
 )
@@ -30,10 +34,31 @@ def wrap_with(**settings):
 
 
 @pytest.mark.parametrize("name", ["DPFedAvgFixed", "DPFedAvgAdaptive"])
-def test_the_defaults_cannot_lengthen_an_update(name):
+def test_the_defaults_are_those_for_client_side_clipping(name):
     strategy = Compressed(getattr(flower, name)(flower.FedAvg(), 100, 1.0))
     assert str(strategy.feedback) == "plain"
     assert str(strategy.uplink.codec) == "*: topk(fraction=0.3)"
+
+
+@pytest.mark.parametrize(
+    ("settings", "lengthens"), [({}, False), ({"feedback": "ef"}, True)]
+)
+def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
+    """The one client repeats an update of norm 1, so that a residual builds up."""
+    weights, _ = create_model()
+    update = draw_update(weights.shape, client=0, round_=0)
+    update = np.float32(update / np.linalg.norm(update))
+    ours = federate(
+        lambda arrays, client, round_: [arrays[0] + update],
+        num_rounds=4,
+        inner=Recording([weights], 1, min_fit_clients=1, min_evaluate_clients=1),
+        wrap=wrap_with(**settings),
+        **UNMASKED,
+    )
+    models, means = ours.inner.models, ours.inner.means
+    norms = [np.linalg.norm(means[i + 1][0] - models[i][0]) for i in range(4)]
+    assert min(norms) > 0.5
+    assert (max(norms) > 1.0 + 1e-5) == lengthens
 
 
 def test_no_window_follows_the_secure_sum(caplog):

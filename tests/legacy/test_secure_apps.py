@@ -70,17 +70,18 @@ def test_a_short_run_ends_with_a_table_only_if_arrays_lack_windows(is_healthy, c
 
 
 @pytest.mark.parametrize(
-    ("settings", "end"),
+    ("settings", "advised"),
     [
-        ({"uplink": "identity()"}, "set downlink=None"),
-        ({"downlink": None}, 'set uplink="identity()"'),
-        ({"uplink": "identity()", "downlink": None}, "the result is Flower's"),
+        ({"uplink": "identity()"}, {"downlink=None"}),
+        ({"downlink": None}, {'uplink="identity()"'}),
+        ({"uplink": "identity()", "downlink": None}, set()),
     ],
 )
-def test_the_first_line_advises_only_what_is_not_set(settings, end, caplog):
+def test_the_first_line_advises_only_what_is_not_set(settings, advised, caplog):
     federate(num_rounds=1, **settings)
     (line,) = (text for text in caplog.messages if "clients send" in text)
-    assert line.endswith(end)
+    remedies = 'uplink="identity()"', "downlink=None"
+    assert {remedy for remedy in remedies if remedy in line} == advised
 
 
 def test_both_logs_explain_a_wrapped_client(caplog):

@@ -1,7 +1,7 @@
 """The stored runs behind the manual's figures meet the bars that the manual claims.
 
-These tests read ``docs/results``, and run no algorithm. They fail when a renewed figure
-is worse, not when the code is; `tests.trained` and `tests.benchmarks` check the code.
+The first test repeats one stored run with today's code. The others only read
+``docs/results``, so they fail when a renewed figure is worse, not when the code is.
 """
 
 from statistics import fmean
@@ -21,6 +21,18 @@ from benchmarks.manual.catalog import load_results
 from benchmarks.manual.fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from benchmarks.manual.large_training import EMBEDDING, NETWORKS, UNLIMITED_LINKS
 from fl_lowrank.compare.effect import compute_standard_error
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("compressed", [False, True])
+def test_the_code_reproduces_a_stored_run(compressed: bool) -> None:
+    """Machines round differently, so the figures need not be equal."""
+    run = {"task": "lr_decay", "seed": 100, "compressed": compressed}
+    stored, found = load_results("training"), training.measure(**run)
+    expected = stored.average("accuracy", **run)
+    assert found["accuracy"] == pytest.approx(expected, abs=accuracy.MAX_TASK_LOSS)
+    for link in "up", "down":
+        assert found[link] == pytest.approx(stored.average(link, **run), rel=0.05)
 
 
 def test_the_manual_shows_defaults_within_the_accuracy_bar() -> None:

@@ -27,15 +27,25 @@ def list_cells(notebook, kind):
     return [cell for cell in notebook.cells if cell.cell_type == kind]
 
 
-def check_outputs(notebook):
-    """Check each claim of the text, and that nothing warns or shows a path."""
+def execute(notebook, folder):
+    environment = os.environ | {"IPYTHONDIR": str(folder)}
+    environment.pop("MPLBACKEND", None)
+    return NotebookClient(notebook).execute(cwd=folder, env=environment)
+
+
+def read_runs(notebook):
+    """Return the printed runs; check that nothing warns or shows a path."""
     outputs = [x for cell in list_cells(notebook, "code") for x in cell.outputs]
     assert sum("image/png" in x.get("data", {}) for x in outputs) == 3
     assert not [x.text for x in outputs if x.get("name") == "stderr"]
     text = "".join(x.get("text", "") for x in outputs)
     assert not re.search(r"[/\\]", text)
+    return RUN.findall(text)
 
-    runs = RUN.findall(text)
+
+def check_outputs(notebook):
+    """Check each claim of the text."""
+    runs = read_runs(notebook)
     accuracy, up, down = ({run[0]: float(run[i]) for run in runs} for i in (1, 2, 3))
     lost = {name: accuracy["plain Flower"] - accuracy[name] for name in accuracy}
     total = {name: up[name] + down[name] for name in up}
@@ -78,9 +88,20 @@ def test_the_linked_pages_exist(notebook):
     assert not [link for link in links if not (PATH.parent / link).is_file()]
 
 
+@pytest.mark.ci
+def test_each_cell_runs_with_fewer_rounds(notebook, tmp_path):
+    names = [name for name, *_ in read_runs(notebook)]
+    sizes = "NUM_CLIENTS, NUM_ROUNDS, NUM_TRAINING_IMAGES = "
+    (cell,) = (cell for cell in list_cells(notebook, "code") if sizes in cell.source)
+    cell.source += "\nNUM_ROUNDS = 2"
+    runs = read_runs(execute(notebook, tmp_path))
+    megabytes_up = {name: float(up) for name, _, up, _ in runs}
+    assert list(megabytes_up) == names
+    plain = megabytes_up.pop("plain Flower")
+    assert max(megabytes_up.values()) < plain / 4
+
+
 @pytest.mark.slow(minutes=1)
 @pytest.mark.timeout(900)
 def test_the_notebook_runs(notebook, tmp_path):
-    environment = os.environ | {"IPYTHONDIR": str(tmp_path)}
-    environment.pop("MPLBACKEND", None)
-    check_outputs(NotebookClient(notebook).execute(cwd=tmp_path, env=environment))
+    check_outputs(execute(notebook, tmp_path))

@@ -8,6 +8,7 @@ library's plans or constants.
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator
 from itertools import compress, pairwise
@@ -34,6 +35,8 @@ _SAMPLING_FACTOR = 1.5
 _EXACT_KINDS = ("integers", "listed as exact", "positive", "with variances")
 _SMALL_SIZE = 100
 _MAX_SMALL_MODEL = 32_768
+#: The list of arrays in a warning about an inexact sum; a long one ends with "...".
+_WARNED_ARRAYS = re.compile(r"secure sum .*?the arrays ('\d+'(?:, '\d+')*)(, \.\.\.)?")
 
 
 class _Mean(NamedTuple):
@@ -55,7 +58,8 @@ def check_app(app: SecureApp, *, compresses: bool = True) -> Counter[str]:
         raise
 
 
-def _check_federation(federation: Federation) -> Iterator[str]:
+def check_rounds(federation: Federation) -> Iterator[str]:
+    """Check the models, means and contributors of a finished federation."""
     app, rounds = federation.app, federation.rounds
     numbers = {round_.number for round_ in rounds}
     require(len(numbers) == len(app.rounds), "a round is missing", numbers)
@@ -64,7 +68,11 @@ def _check_federation(federation: Federation) -> Iterator[str]:
         require(is_kept, "the model is not the strategy's", f"round {after.number}")
     for round_ in rounds:
         yield from _check_round(app, round_)
-    if app.is_ordinary:
+
+
+def _check_federation(federation: Federation) -> Iterator[str]:
+    yield from check_rounds(federation)
+    if federation.app.is_ordinary:
         warnings = federation.warnings
         require(not warnings, "an ordinary app gets a warning", warnings)
         yield "ordinary app"
@@ -93,7 +101,8 @@ def _check_round(app: SecureApp, round_: RoundRecord) -> Iterator[str]:
         means = [_measure_mean(app, round_, i) for i in range(len(app.arrays))]
         if reply == "weights" and mishaps.keys() & LATE_STAGES:
             in_windows = (_may_have_window(app, round_, x) for x in app.arrays)
-            yield _check_noise(list(compress(means, in_windows)), where)
+            if windowed := list(compress(means, in_windows)):
+                yield _check_noise(windowed, where)
         for index, mean in enumerate(means):
             yield _check_mean(app, round_, index, mean)
             yield from _check_received(app, round_, index)
@@ -117,13 +126,23 @@ def _check_mean(app: SecureApp, round_: RoundRecord, index: int, mean: _Mean) ->
     limit = math.sqrt(_SAMPLING_FACTOR * nmse) * signal + mean.rounding
     if _may_have_window(app, round_, array) and error <= limit:
         return "mean within a window's error"
-    has_warned = any("secure sum" in line for line in round_.warnings)
+    has_warned = any(_names_array(line, index) for line in round_.warnings)
     require(
         has_warned and array.kind not in _EXACT_KINDS,
         f"a mean of {reply if array.kind in TRAINED_KINDS else array.kind} is wrong",
         f"round {round_.number}, array {index}: error {error:.2g}, signal {signal:.2g}",
     )
     return "inexact mean with a warning"
+
+
+def _names_array(warning: str, index: int) -> bool:
+    """Return whether a warning says that the sum of this array is inexact."""
+    match = _WARNED_ARRAYS.search(warning)
+    if match is None:
+        return False
+    listed = [int(name) for name in re.findall(r"\d+", match[1])]
+    is_shortened = match[2] is not None
+    return index in listed or (is_shortened and index > listed[-1])
 
 
 def _measure_mean(app: SecureApp, round_: RoundRecord, index: int) -> _Mean:

@@ -7,8 +7,9 @@ from collections import Counter
 import pytest
 
 from tests.generated.properties.compare import Violation
-from tests.generated.secure.app import THEMES, Array, SecureApp, draw_app
-from tests.generated.secure.oracle import check_app
+from tests.generated.secure.app import THEMES, Array, Mishap, Round, SecureApp, draw_app
+from tests.generated.secure.oracle import check_app, check_rounds
+from tests.generated.secure.running import Federation
 
 pytestmark = pytest.mark.ci
 
@@ -41,14 +42,43 @@ def test_weights_that_start_from_zeros_do_not_keep_the_downlinks_error() -> None
     assert checks["ordinary app"]
 
 
-def test_a_resume_that_must_resend_the_model_keeps_all_means_and_clients() -> None:
-    """The oracle reaches the warnings only after every round has passed its checks."""
+@pytest.fixture(scope="module")
+def resumed() -> Federation:
+    """Run an ordinary app whose clients evaluate, with a resume after round 1."""
     arrays = Array("weights", (6000,)), Array("from zeros", (1, 5000))
     app = SecureApp(
         arrays, examples=(100, 20, 333), resume_after=1, evaluates=True, seed=484
     )
-    with pytest.raises(Violation, match=r"gets a warning.*reference missing"):
-        check_app(app)
+    federation = Federation(app)
+    federation.run()
+    return federation
+
+
+def test_a_resume_keeps_all_means_and_clients(resumed: Federation) -> None:
+    assert "mean within a window's error" in set(check_rounds(resumed))
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a reference is missing")
+def test_an_ordinary_resume_does_not_warn(resumed: Federation) -> None:
+    assert not resumed.warnings
+
+
+def test_a_sum_after_a_late_dropout_is_checked_for_noise() -> None:
+    mishap = Mishap(kind="second request", round=2, client=0)
+    app = SecureApp(rounds=(Round(), Round(step=0.2)), mishaps=(mishap,))
+    assert check_app(app)["sum used after a late dropout"]
+
+
+def test_a_warning_excuses_only_the_arrays_that_it_names() -> None:
+    federation = Federation(SecureApp((Array(), Array()), rounds=(Round(),)))
+    federation.run()
+    (round_,) = federation.rounds
+    round_.mean[1] = round_.mean[1] + 1.0
+    round_.warnings = ["the secure sum of the arrays '0', '10' contains an error"]
+    with pytest.raises(Violation, match="array 1"):
+        list(check_rounds(federation))
+    round_.warnings = ["the secure sum of the arrays '0', '1' contains an error"]
+    assert "inexact mean with a warning" in set(check_rounds(federation))
 
 
 def test_the_oracle_agrees_with_plain_flower() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from fl_lowrank.strategies import Compressed
 from tests.support.small_runs import Arrays, Overriding, app_of, record_of, train
@@ -19,15 +19,16 @@ PATHS = WITH_RESIDUALS | {
 }
 
 
-def aggregate(path, step, initial: Arrays, num_rounds=1, **settings) -> Arrays:
-    """Return the final model, if each update is cut to its largest entry."""
+def aggregate(
+    path, step, initial, num_rounds=1, n=EXAMPLES.__getitem__, **settings
+) -> Arrays:
+    """Return the final model; by default, each update is cut to its largest entry."""
     inner, own = PATHS[path]
-    strategy = Compressed(
-        inner(fraction_evaluate=0.0), "*: topk(k=1)", downlink=None, **own, **settings
-    )
+    settings = {"uplink": "*: topk(k=1)", "downlink": None} | own | settings
+    strategy = Compressed(inner(fraction_evaluate=0.0), **settings)
     result = train(
         strategy,
-        app_of(step, n=EXAMPLES.__getitem__),
+        app_of(step, n=n),
         num_rounds=num_rounds,
         num_nodes=len(EXAMPLES),
         arrays=record_of(**initial),
@@ -90,3 +91,60 @@ def test_a_residual_does_not_lengthen_a_clipped_update(path):
     expected[1] += 1.0  # in round 2
     found = aggregate(path, step, {"w": WEIGHTS}, num_rounds=2)
     np.testing.assert_allclose(found["w"], expected, rtol=1e-5)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_only_an_aggregated_state_keeps_the_first_weights(path):
+    later = (2, 9, 4)
+    counts = [iter(pair) for pair in zip(EXAMPLES, later, strict=True)]
+    sizes = [iter([1.0, 2.0]) for _ in EXAMPLES]
+
+    def step(arrays, client):
+        return {"w": add_update(arrays["w"], 2 * client, next(sizes[client]))}
+
+    second = np.array(EXAMPLES if path == "aggregated state" else later)
+    expected = WEIGHTS.copy()
+    expected[[0, 2, 4]] += np.array([0.1, 0.3, 0.6]) + 2.0 * second / second.sum()
+    found = aggregate(path, step, {"w": WEIGHTS}, 2, lambda i: next(counts[i]))
+    np.testing.assert_allclose(found["w"], expected, rtol=1e-6)
+
+
+def clamp(x: np.ndarray, client: int) -> np.ndarray:
+    return x.clip(-2.4 - 0.2 * client, 2.4 + 0.2 * client)
+
+
+def prune(x: np.ndarray, client: int) -> np.ndarray:
+    return np.where(np.arange(len(x)) % (3 + client) == 0, np.float32(0), x)
+
+
+def replace_with_mask(x: np.ndarray, client: int) -> np.ndarray:
+    """Make one client return zeros and ones, which it sends exactly."""
+    return (x > 0).astype(x.dtype) if client == 1 else x
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("change", [clamp, prune, replace_with_mask])
+def test_each_client_may_constrain_an_array_differently(path, change):
+    def step(arrays, client):
+        return {"w": change(add_update(arrays["w"], client, 0.1), client)}
+
+    replies = [step({"w": WEIGHTS}, client)["w"] for client in range(3)]
+    found = aggregate(path, step, {"w": WEIGHTS}, uplink="*: uniform(bits=12)")
+    np.testing.assert_allclose(found["w"], np.average(replies, 0, EXAMPLES), atol=2e-3)
+
+
+def test_running_statistics_bypass_the_server_optimizer():
+    def step(arrays, client):
+        return {name: x + (1 + client) for name, x in arrays.items()}
+
+    inner = FedAvgM(fraction_evaluate=0.0, server_learning_rate=0.5)
+    result = train(
+        Compressed(inner, "f16()"),
+        app_of(step, n=EXAMPLES.__getitem__),
+        num_rounds=1,
+        num_nodes=3,
+        arrays=record_of(**{"w": WEIGHTS, "bn.running_mean": -WEIGHTS}),
+    )
+    w, statistic = result.arrays.to_numpy_ndarrays()
+    np.testing.assert_allclose(w, WEIGHTS + 0.5 * 2.5, atol=1e-5)
+    np.testing.assert_allclose(statistic, -WEIGHTS + 2.5, atol=1e-5)

@@ -10,7 +10,7 @@ from ..errors import SettingError
 from ..feedback import Feedback
 from ..parsing.values import parse_choice
 from .per_client import PerClientFeedbackState
-from .server import ServerFeedbackState, new_run_id
+from .server import AggregatedFeedbackState, ServerFeedbackState, new_run_id
 from .vector_files import TemporaryVectors, VectorFiles
 
 MemoryMode: TypeAlias = Literal["sum", "per-node"]
@@ -53,11 +53,8 @@ def create_server_state(
 ) -> ServerFeedbackState:
     """Create the state of a new run, or restore it from the state dict ``plain``."""
     if (folder is None and mode == "sum") or not feedback.has_share:
-        return (
-            ServerFeedbackState.from_state_dict(feedback, plain)
-            if plain
-            else ServerFeedbackState(feedback)
-        )
+        cls = AggregatedFeedbackState if feedback.has_share else ServerFeedbackState
+        return cls.from_state_dict(feedback, plain) if plain else cls(feedback)
     run_id = bytes.fromhex(plain["fid"]) if plain else new_run_id()
     files = TemporaryVectors() if folder is None else VectorFiles(folder, run_id)
     if not plain:

@@ -15,8 +15,8 @@ from ..types import Tensors
 from ..wire.requests import Request
 from .server import (
     REQUEST_TEMPLATE,
+    AggregatedFeedbackState,
     AppliedUpdate,
-    ServerFeedbackState,
     StagedUpdate,
     paired_slices,
 )
@@ -24,7 +24,7 @@ from .vector_files import TemporaryVectors, VectorFiles
 
 
 @dataclass
-class PerClientFeedbackState(ServerFeedbackState):
+class PerClientFeedbackState(AggregatedFeedbackState):
     """Server state that holds each client's vectors in addition to their sum.
 
     A client that loses its state or is evicted is subtracted from the sum exactly, so
@@ -42,6 +42,19 @@ class PerClientFeedbackState(ServerFeedbackState):
     _before: dict[str, Tensor] = field(default_factory=dict)
     _change: dict[str, Tensor] = field(default_factory=dict)
     _gone: dict[str, Tensor] = field(default_factory=dict)
+
+    def compute_factor(self, update: StagedUpdate) -> float:
+        """Replace the client's lasting weight with its examples in this round."""
+        return update.num_examples / update.weight
+
+    @property
+    def divisor(self) -> float:
+        """The number of examples of the staged updates."""
+        return sum(update.num_examples for update in self.staged)
+
+    def record_num_examples(self, examples: Mapping[str, float]) -> None:
+        """Record the clients' numbers of examples; this mode never needs a reset."""
+        self.examples.record(examples)
 
     def reset_if_files_missing(self) -> None:
         """Reset all clients if any vectors are missing, as with an old checkpoint."""
@@ -73,11 +86,7 @@ class PerClientFeedbackState(ServerFeedbackState):
         return self.total | self._change
 
     def update_client_copy(
-        self,
-        client: str,
-        update_id: int,
-        sent: Mapping[str, Tensor],
-        per_weight: float = 1.0,
+        self, update: StagedUpdate, sent: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Apply a client's message to the copy of its state, as the client does.
 
@@ -85,14 +94,10 @@ class PerClientFeedbackState(ServerFeedbackState):
 
         Parameters
         ----------
-        client : str
-            Key of the client.
-        update_id : int
-            ID of the update.
+        update : StagedUpdate
+            The client, and the ID and weights of its update.
         sent : Mapping
             Decoded tensors of its message.
-        per_weight : float
-            The client's number of examples in this round, divided by its weight.
 
         Returns
         -------
@@ -104,6 +109,7 @@ class PerClientFeedbackState(ServerFeedbackState):
         ProtocolError
             If the stored vectors are corrupted; all clients are reset after this round.
         """
+        client = update.client
         old: dict[str, Tensor] = {}
         applied = self.clients.get(client, AppliedUpdate()).applied
         if applied:
@@ -117,10 +123,11 @@ class PerClientFeedbackState(ServerFeedbackState):
         before = {k: known.get(k, torch.zeros_like(v)) for k, v in sent.items()}
         moved = {k: v for k, v in old.items() if k not in sent and not joins}
         moved |= self.feedback.moved(before, sent)
-        self.files.write(client, update_id, moved)
-        _add(self._before, before, per_weight)
+        self.files.write(client, update.update_id, moved)
+        factor = self.compute_factor(update)
+        _add(self._before, before, factor)
         arrived = self._arrived = dict(self._arrived)
-        _add(arrived, sent, per_weight)
+        _add(arrived, sent, factor)
         _add(self._change, moved)
         _add(self._change, old, -1.0)
         if joins:
@@ -137,10 +144,6 @@ class PerClientFeedbackState(ServerFeedbackState):
             return None
         store = TensorStore({}, to_disk=True)
         return from_sources({name: store.add(x) for name, x in vectors.items()})
-
-    def record_num_examples(self, examples: Mapping[str, float]) -> None:
-        """Record the clients' numbers of examples; this mode never needs a reset."""
-        self.examples.record(examples)
 
     def estimate_mean_update(self, name: str) -> Iterator[Tensor]:
         """Yield the mean update of one tensor over the responding clients."""

@@ -1,9 +1,14 @@
 """The server's side of the error-feedback protocol.
 
-The server tracks the last applied update of each client. For methods such as
-EF21 and DIANA (`Feedback.has_share`), it also keeps the aggregated feedback state: the
-sum of all clients' states. A round is a transaction: its updates are staged, and then
-either all committed or all rolled back.
+The server tracks the last applied update of each client. A round is a transaction: its
+updates are staged, and then either all committed or all rolled back.
+
+The state's class also decides how much each client counts. A client multiplies its
+update by `client_weight`, and the mean change of the model is::
+
+    unit * sum(compute_factor(update) * decoded update) / divisor
+
+An `AggregatedFeedbackState` adds what it has kept of earlier rounds.
 """
 
 from __future__ import annotations
@@ -70,16 +75,33 @@ class AppliedUpdate:
 
 @dataclass(frozen=True)
 class StagedUpdate:
-    """An update that is applied if the round succeeds."""
+    """An update that is applied if the round succeeds.
+
+    Attributes
+    ----------
+    weight : float
+        Factor by which the client has multiplied the update.
+    num_examples : float
+        The client's number of examples in this round.
+    unit : float
+        The learning rate by which the client has divided the update.
+    scale : float
+        Factor that keeps the update within the clients' clipping bound.
+    """
 
     client: str
     update_id: int
     weight: float
+    num_examples: float = 1.0
+    unit: float = 1.0
+    scale: float = 1.0
 
 
 @dataclass
 class ServerFeedbackState:
-    """The server's error-feedback state of one run, in mode ``sum``.
+    """The server's state of one run, if clients keep a residual or nothing at all.
+
+    Each update counts by the examples of the round in which it is sent.
 
     Attributes
     ----------
@@ -93,9 +115,6 @@ class ServerFeedbackState:
         First part of all request IDs; increases with each start of the server.
     clients : dict
         The last applied update of each client, by client key.
-    total : dict
-        The aggregated state: the weighted sum of all clients' states, in float64. Empty
-        unless `Feedback.has_share`.
     num_resets : int
         Number of times that the state of all clients was reset.
     examples : TypicalNumExamples
@@ -103,8 +122,6 @@ class ServerFeedbackState:
     weighted : bool
         Whether clients multiply their residuals by their numbers of examples, as in
         runs that started before release 0.6.
-    divisor : float
-        Total weight by which the sum of this round's updates is divided.
     staged : list of StagedUpdate
         The updates of this round.
     trials : TrialTracker
@@ -116,18 +133,25 @@ class ServerFeedbackState:
     generation: int = field(default_factory=lambda: secrets.randbits(64))
     start: int = field(default_factory=lambda: time.time_ns())
     clients: dict[str, AppliedUpdate] = field(default_factory=dict)
-    total: dict[str, Tensor] = field(default_factory=dict)
     num_resets: int = 0
     examples: TypicalNumExamples = field(default_factory=TypicalNumExamples)
     weighted: bool = False
-    divisor: float = 0.0
     staged: list[StagedUpdate] = field(default_factory=list)
     trials: TrialTracker = field(default_factory=TrialTracker, kw_only=True)
     _seq: int = 0
     _open: dict[str, RequestId] = field(default_factory=dict)
     _arrived: Tensors = field(default_factory=dict)
     _release_buffer: Callable[[str], None] = keep_buffer
-    _reset: bool = False
+
+    def __post_init__(self) -> None:
+        is_aggregated = isinstance(self, AggregatedFeedbackState)
+        assert self.feedback.has_share == is_aggregated, "use create_server_state()"
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickle; before release 0.15, this class served all methods."""
+        vars(self).update(state)
+        if type(self) is ServerFeedbackState and self.feedback.has_share:
+            self.__class__ = AggregatedFeedbackState
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state dict for a checkpoint; open requests are not saved."""
@@ -138,7 +162,7 @@ class ServerFeedbackState:
             "members": {
                 c: [m.applied, m.num_examples, m.round] for c, m in self.clients.items()
             },
-            "total": self.total,
+            "total": {},
             "num_resets": self.num_resets,
             "examples": self.examples.state_dict(),
             "weighted": self.weighted,
@@ -156,7 +180,6 @@ class ServerFeedbackState:
             plain["epoch"],
             max(plain["start"] + 1, time.time_ns()),
             {c: AppliedUpdate(*fields) for c, fields in plain["members"].items()},
-            plain["total"],
             plain["num_resets"],
             TypicalNumExamples.from_state_dict(plain["examples"]),
             plain["weighted"],
@@ -167,34 +190,52 @@ class ServerFeedbackState:
     def client_weight(self, client: str, *, individually: bool) -> float:
         """Return the weight of a client's next update; 0 means its number of examples.
 
-        With classic error feedback the weight is 1, and the server (or a strategy that
-        needs individual updates) weights the update. A residual thus counts by the
-        examples of the round in which it is sent. In an aggregated state, a client
-        keeps the weight of its first update. In `weighted` runs a client uses its
-        typical number of examples, and keeps its weight if the strategy needs
-        individual updates.
+        The weight is 1, since the server or the strategy weights the update. In
+        `weighted` runs a client uses its typical number of examples, and keeps its
+        weight if the strategy needs individual updates.
         """
-        if not (self.feedback.has_share or self.weighted):
+        if not self.weighted:
             return 1.0
+        if individually:
+            return self._get_applied_weight(client, default=1.0)
+        return self.examples.of(client)
+
+    def _get_applied_weight(self, client: str, default: float) -> float:
+        """Return the weight of a client's last applied update, if it has one."""
         member = self.clients.get(client)
-        keeps = individually or self.feedback.has_share
-        if keeps and member is not None and member.applied and member.num_examples:
+        if member is not None and member.applied and member.num_examples:
             return member.num_examples
-        return 1.0 if individually else self.examples.of(client)
+        return default
+
+    def compute_factor(self, update: StagedUpdate) -> float:
+        """Return the factor of a decoded update in the round's sum.
+
+        The sum is in model units, because each client may have its own learning rate.
+        """
+        return update.num_examples * update.unit / update.weight * update.scale
+
+    @property
+    def divisor(self) -> float:
+        """The total weight by which the sum of the staged updates is divided."""
+        return sum(update.num_examples for update in self.staged)
+
+    @property
+    def unit(self) -> float:
+        """The factor that converts the mean of the staged updates to model units."""
+        return 1.0
+
+    def record_num_examples(self, examples: Mapping[str, float]) -> None:
+        """Do nothing, since no weight outlasts its round."""
 
     def record_model(self, client: str, digest: str) -> None:
         """Record what a client is to train; a new trial makes it drop its residual."""
-        if self.feedback.has_share or not self.feedback.has_memory:
-            return
-        if self.trials.record_request(client, digest):
+        if self.feedback.has_memory and self.trials.record_request(client, digest):
             self.clients[client] = AppliedUpdate(NEW_TRIAL)
 
     def open_request(
         self, client: str, template: Request = REQUEST_TEMPLATE
     ) -> Request:
         """Open a request for a client's next update, and close its previous request."""
-        if self._reset:  # still due if no round has ended since
-            self.reset()
         self._seq += 1
         request_id = self._open[client] = self.start, self._seq
         return replace(
@@ -212,8 +253,7 @@ class ServerFeedbackState:
         Raises
         ------
         ProtocolError
-            If the reply is late, repeated, from another run or state generation, or
-            based on a different client state than the server expects.
+            If the reply is late, repeated, or from another run or state generation.
         """
         if self._open.get(client) != reply.request_id:
             msg = f"it is late or repeated: request {reply.request_id} is not open"
@@ -222,8 +262,164 @@ class ServerFeedbackState:
             msg = "it belongs to another run, or to the state before a reset"
             raise ProtocolError(msg)
         del self._open[client]
+
+    def check_shapes(self, layout: Layout) -> None:
+        """Accept all shapes, since no sum outlasts its round."""
+
+    def stage_updates(
+        self,
+        staged: list[StagedUpdate],
+        arrived: Tensors,
+        release_buffer: Callable[[str], None] = keep_buffer,
+    ) -> None:
+        """Stage the updates of this round, with their float64 sum ``arrived``.
+
+        ``release_buffer`` frees a tensor of the sum that is no longer needed.
+        """
+        self.staged = staged
+        # In addition to what was summed on arrival.
+        self._arrived = merge(self._arrived, arrived)
+        self._release_buffer = release_buffer
+
+    def estimate_mean_update(self, name: str) -> Iterator[Tensor]:
+        """Yield the mean update of one tensor, in the units of the sum; call it once.
+
+        To save RAM, the tensor is yielded flat, in slices of `SLICE` entries. Parts of
+        the sum that the commit does not need are freed along the way.
+        """
+        divisor = self.divisor
+        for part in torch.split(self._arrived[name].reshape(-1), SLICE):
+            yield part / divisor
+        self._release_buffer(name)
+
+    def commit(self, round_: int) -> None:
+        """Apply the staged updates, and end the round."""
+        self.apply_updates(self.staged, round_)
+        self._end_round()
+
+    def apply_updates(self, staged: Iterable[StagedUpdate], round_: int) -> None:
+        """Apply updates, while other requests stay open."""
+        if self.feedback.has_memory:
+            for one in staged:
+                self.clients[one.client] = AppliedUpdate(
+                    one.update_id, one.weight, round_
+                )
+
+    def roll_back(self) -> None:
+        """Discard the staged updates; the clients will roll them back."""
+        self._end_round()
+
+    def _end_round(self) -> None:
+        self.staged = []
+        self._arrived = {}
+        self._release_buffer = keep_buffer
+        self._open.clear()
+
+    def evict(self, clients: Iterable[str]) -> None:
+        """Discard the state of some clients, between rounds."""
+        known = [c for c in clients if self.clients.pop(c, None) is not None]
+        if self.feedback.has_memory:
+            # An unknown update ID makes these clients reset their state. With ID 0, a
+            # client whose only update was applied would consider it lost, and roll it
+            # back.
+            self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
+
+    def count_absence(self, client: str, round_: int) -> int:
+        """Return the rounds since a client's last update arrived, or the run began.
+
+        Without error feedback, no residual waits for the client, so the result is 0.
+        """
+        if not self.feedback.has_memory:
+            return 0
+        return round_ - self.clients.get(client, AppliedUpdate()).round
+
+    def inactive_since(self, round_: int) -> list[str]:
+        """List the clients whose last applied update is older than a round."""
+        return [c for c, m in self.clients.items() if m.round < round_]
+
+
+@dataclass
+class AggregatedFeedbackState(ServerFeedbackState):
+    """The server's state for methods such as EF21 and DIANA, in mode ``sum``.
+
+    The server keeps the sum of all clients' states. No client's part of that sum can be
+    weighted again, so clients weight their updates themselves, and always alike.
+
+    Attributes
+    ----------
+    total : dict
+        The aggregated state: the weighted sum of all clients' states, in float64.
+    """
+
+    total: dict[str, Tensor] = field(default_factory=dict)
+    _reset: bool = False
+
+    def state_dict(self) -> dict[str, Any]:
+        """Add the aggregated state to the state dict."""
+        return super().state_dict() | {"total": self.total}
+
+    @classmethod
+    def from_state_dict(
+        cls, feedback: Feedback, plain: Mapping[str, Any], **more: Any
+    ) -> Self:
+        """Restore a state dict with its aggregated state."""
+        return super().from_state_dict(feedback, plain, total=plain["total"], **more)
+
+    def client_weight(self, client: str, *, individually: bool) -> float:
+        """Let a client keep the weight of its first update."""
+        first = 1.0 if individually else self.examples.of(client)
+        return self._get_applied_weight(client, default=first)
+
+    def compute_factor(self, update: StagedUpdate) -> float:
+        """Return 1, so that the sum gets exactly what the client adds to its state."""
+        del update
+        return 1.0
+
+    @property
+    def divisor(self) -> float:
+        """The total weight that the clients have given to the staged updates."""
+        return sum(update.weight for update in self.staged)
+
+    @property
+    def unit(self) -> float:
+        """The learning rate of the staged updates, which all have the same."""
+        return self.staged[0].unit
+
+    def record_num_examples(self, examples: Mapping[str, float]) -> None:
+        """Record the clients' numbers of examples in a committed round.
+
+        The aggregated state is reset if its weights no longer match these numbers.
+        """
+        self.examples.record(examples)
+        ratios = [
+            self.examples.of(client) / member.num_examples
+            for client, member in self.clients.items()
+            if member.applied and self.examples.of(client)
+        ]
+        if ratios and max(ratios) > _MAX_WEIGHT_IMBALANCE * min(ratios):
+            text = (
+                "%s: the clients' numbers of examples have changed, so the "
+                "error-feedback state of all clients is reset"
+            )
+            log(WARNING, text, "Compressed")
+            self.reset()
+
+    def record_model(self, client: str, digest: str) -> None:
+        """Start no trial, since no single client can leave the aggregated state."""
+
+    def open_request(
+        self, client: str, template: Request = REQUEST_TEMPLATE
+    ) -> Request:
+        """Open a request, after any reset that a rejected reply has called for."""
+        if self._reset:  # still due if no round has ended since
+            self.reset()
+        return super().open_request(client, template)
+
+    def close_request(self, client: str, reply: Reply) -> None:
+        """Also reject a reply that builds on another state than the server expects."""
+        super().close_request(client, reply)
         applied = self.clients.get(client, AppliedUpdate()).applied
-        if self.feedback.has_share and reply.base != applied:
+        if reply.base != applied:
             self._handle_state_mismatch(client, reply.base, applied)
 
     def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
@@ -263,61 +459,23 @@ class ServerFeedbackState:
         """Return the sums to which further updates are added."""
         return self.total
 
-    def stage_updates(
-        self,
-        staged: list[StagedUpdate],
-        arrived: Tensors,
-        release_buffer: Callable[[str], None] = keep_buffer,
-        *,
-        weight: float = 0.0,
-    ) -> None:
-        """Stage the updates of this round, with their float64 sum ``arrived``.
-
-        ``weight`` is the total weight of the updates. ``release_buffer`` frees tensors
-        of the sum as `estimate_mean_update` consumes them, unless a commit needs them.
-        """
-        self.divisor, self.staged = weight, staged
-        # In addition to what was summed on arrival.
-        self._arrived = merge(self._arrived, arrived)
-        self._release_buffer = (
-            keep_buffer if self.feedback.has_share else release_buffer
-        )
-
     def estimate_mean_update(self, name: str) -> Iterator[Tensor]:
-        """Yield the mean update of one tensor, in the units of the sum; call it once.
-
-        To save RAM, the tensor is yielded flat, in slices of `SLICE` entries. Parts of
-        the sum that the commit does not need are freed along the way.
-        """
-        if not self.feedback.has_share:
-            for part in torch.split(self._arrived[name].reshape(-1), SLICE):
-                yield part / self.divisor
-            self._release_buffer(name)
-            return
+        """Yield the method's estimate; the round's sum is kept for the commit."""
         weights = {c: m.num_examples for c, m in self.clients.items() if m.applied}
         weights |= {s.client: s.weight for s in self.staged}
         members = sum(weights.values())
+        divisor = self.divisor
         arrived = {name: self._arrived[name]}
         for old, new in paired_slices(self._total_of(name), arrived):
-            yield self.feedback.estimate(old, new, self.divisor, members)[name]
+            yield self.feedback.estimate(old, new, divisor, members)[name]
 
     def _total_of(self, name: str) -> dict[str, Tensor]:
         return {name: self.total[name]} if name in self.total else {}
 
-    def commit(self, round_: int) -> None:
-        """Apply the staged updates, and end the round."""
-        self.apply_updates(self.staged, round_)
-        self._end_round()
-
     def apply_updates(self, staged: Iterable[StagedUpdate], round_: int) -> None:
-        """Apply updates, while other requests stay open."""
-        if self.feedback.has_memory:
-            for one in staged:
-                self.clients[one.client] = AppliedUpdate(
-                    one.update_id, one.weight, round_
-                )
-        if self.feedback.has_share:
-            self._add_shares()
+        """Apply updates, and add them to the aggregated state."""
+        super().apply_updates(staged, round_)
+        self._add_shares()
 
     def _add_shares(self) -> None:
         """Add to the aggregated state what the clients have added to theirs."""
@@ -325,64 +483,15 @@ class ServerFeedbackState:
             known = self.total.get(name)
             self.total[name] = share if known is None else known.add_(share)
 
-    def record_num_examples(self, examples: Mapping[str, float]) -> None:
-        """Record the clients' numbers of examples in a committed round.
-
-        The aggregated state is reset if its weights no longer match these numbers.
-        """
-        self.examples.record(examples)
-        ratios = [
-            self.examples.of(client) / member.num_examples
-            for client, member in self.clients.items()
-            if member.applied and self.examples.of(client)
-        ]
-        if ratios and max(ratios) > _MAX_WEIGHT_IMBALANCE * min(ratios):
-            text = (
-                "%s: the clients' numbers of examples have changed, so the "
-                "error-feedback state of all clients is reset"
-            )
-            log(WARNING, text, "Compressed")
-            self.reset()
-
-    def roll_back(self) -> None:
-        """Discard the staged updates; the clients will roll them back."""
-        self._end_round()
-
     def _end_round(self) -> None:
-        self.staged = []
-        self._arrived = {}
-        self._release_buffer = keep_buffer
-        self._open.clear()
+        super()._end_round()
         if self._reset:
             self.reset()
 
     def evict(self, clients: Iterable[str]) -> None:
-        """Discard the state of some clients, between rounds.
-
-        The server cannot subtract a single client from an aggregated state, so in that
-        case the state of all clients is reset.
-        """
-        known = [c for c in clients if self.clients.pop(c, None) is not None]
-        if known and self.feedback.has_share:
+        """Reset all clients, since no single one can be subtracted from the sum."""
+        if any(client in self.clients for client in clients):
             self.reset()
-        elif self.feedback.has_memory:
-            # An unknown update ID makes these clients reset their state. With ID 0, a
-            # client whose only update was applied would consider it lost, and roll it
-            # back.
-            self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
-
-    def count_absence(self, client: str, round_: int) -> int:
-        """Return the rounds since a client's last update arrived, or the run began.
-
-        Without error feedback, no residual waits for the client, so the result is 0.
-        """
-        if not self.feedback.has_memory:
-            return 0
-        return round_ - self.clients.get(client, AppliedUpdate()).round
-
-    def inactive_since(self, round_: int) -> list[str]:
-        """List the clients whose last applied update is older than a round."""
-        return [c for c, m in self.clients.items() if m.round < round_]
 
     def reset(self) -> None:
         """Reset the state of all clients by starting a new state generation."""

@@ -15,9 +15,9 @@ from torch import Tensor
 
 from fl_lowrank.compat.clients import check_zero_step, may_lack_model
 from fl_lowrank.errors import CompressionError, ProtocolError, WireError
-from fl_lowrank.feedback import named
+from fl_lowrank.feedback import Plain, named
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
-from fl_lowrank.feedback_state.server import NEW_TRIAL
+from fl_lowrank.feedback_state.server import NEW_TRIAL, ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import (
     NormLimit,
     UpdateNorm,
@@ -233,6 +233,14 @@ class Inbox:
         del answers
         return None
 
+    def _select_feedback_state(
+        self, answers: Sequence[ParsedReply]
+    ) -> ServerFeedbackState:
+        """Return the state for the updates; a temporary one at learning rate 0."""
+        if any(answer.pending.request.zero_step for answer in answers):
+            return ServerFeedbackState(Plain())
+        return self.run_state.feedback_state
+
     def _reject_all(
         self, answers: Sequence[ReceivedReply], rejections: Rejections
     ) -> list[ReceivedReply]:
@@ -258,14 +266,8 @@ class Inbox:
                 continue
             if isinstance(update, ParsedUpdate):
                 assert self.sums is not None
-                # Updates for an aggregated feedback state are already weighted. Others
-                # are weighted by their examples here, and converted to model units,
-                # because each client may have its own learning rate.
-                request = answer.pending.request
-                factor = 1.0
-                if request.zero_step or not named(request.feedback).has_share:
-                    factor = answer.num_examples * request.unit / answer.weight
-                    factor *= answer.scale
+                feedback_state = self._select_feedback_state([answer])
+                factor = feedback_state.compute_factor(answer.staged_update)
                 self.sums.add_update(answer.pending.client, update, factor)
             yield answer
 
@@ -334,11 +336,7 @@ class Inbox:
         if isinstance(update, ParsedUpdate):  # only the running sum needs it
             return
         if isinstance(feedback_state, PerClientFeedbackState) and not zero_step:
-            examples = 1.0 if individually else answer.num_examples / answer.weight
-            update_id = answer.reply.update_id
-            update = feedback_state.update_client_copy(
-                answer.pending.client, update_id, update, examples
-            )
+            update = feedback_state.update_client_copy(answer.staged_update, update)
             if not individually:  # the feedback state has added it to its sum
                 return
         answer.update = update

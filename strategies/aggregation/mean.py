@@ -54,7 +54,7 @@ def build_mean(
     """
     first, sent = accepted[0], accepted[0].pending.sent
     has_share = feedback_state.feedback.has_share
-    unit = first.pending.request.unit if has_share else 1.0
+    unit = feedback_state.unit
     masked = {name for a in accepted for name in a.corrections.masked} - sent.personal
     # A mask is not linear, so such arrays are decoded and averaged like exact ones. An
     # aggregated feedback state has only a sum, which gets the zeros of all masks.

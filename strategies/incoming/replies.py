@@ -202,7 +202,14 @@ class ParsedReply(ReceivedReply):
     @property
     def staged_update(self) -> StagedUpdate:
         """The record of this update, which is committed if the reply is accepted."""
-        return StagedUpdate(self.pending.client, self.reply.update_id, self.weight)
+        return StagedUpdate(
+            self.pending.client,
+            self.reply.update_id,
+            weight=self.weight,
+            num_examples=self.num_examples,
+            unit=self.pending.request.unit,
+            scale=self.scale,
+        )
 
     @property
     def has_own_layout(self) -> bool:

@@ -15,7 +15,7 @@ from fl_lowrank.feedback_state.client import (
     commit_or_roll_back,
     new_update_id,
 )
-from fl_lowrank.feedback_state.server import ServerFeedbackState, StagedUpdate
+from fl_lowrank.feedback_state.server import AggregatedFeedbackState, StagedUpdate
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.tools.testing import Fault
 from fl_lowrank.wire.requests import Reply, Request
@@ -41,11 +41,11 @@ class CommitOnAck(CommitRule):
     """
 
     save_first: bool = True
-    memories: ServerFeedbackState = field(init=False)
+    memories: AggregatedFeedbackState = field(init=False)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self.memories = ServerFeedbackState(self.feedback)
+        self.memories = AggregatedFeedbackState(self.feedback)
 
     def _exchange(
         self,
@@ -81,7 +81,7 @@ class CommitOnAck(CommitRule):
             return None
         members = self.memories.clients.keys() | {s.client for s in staged}
         mean = self._mean(self.memories.total, arrived, len(members))
-        self.memories.stage_updates(staged, {VECTOR: arrived}, weight=len(staged))
+        self.memories.stage_updates(staged, {VECTOR: arrived})
         self.memories.commit(number)
         return mean
 

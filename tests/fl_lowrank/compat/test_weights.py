@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from fl_lowrank.feedback import EF, EF21
-from fl_lowrank.feedback_state.server import AppliedUpdate, ServerFeedbackState
+from fl_lowrank.feedback_state.create import create_server_state
+from fl_lowrank.feedback_state.server import AppliedUpdate
 from fl_lowrank.feedback_state.update_statistics import TypicalNumExamples
 
 
@@ -23,8 +26,8 @@ from fl_lowrank.feedback_state.update_statistics import TypicalNumExamples
 def test_weight_of_a_client_with_an_applied_update(
     feedback: EF | EF21, weighted: bool, individually: bool, expected: float
 ) -> None:
-    state = ServerFeedbackState(
-        feedback,
+    state = replace(
+        create_server_state(feedback, None, None),
         clients={"a": AppliedUpdate(7, 80.0, 1)},  # half of the clients participated
         examples=TypicalNumExamples({"a": (40.0, 3)}),
         weighted=weighted,

@@ -7,6 +7,7 @@ from flwr.app import Message, RecordDict
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.feedback import named
+from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.server import NEW_TRIAL, ServerFeedbackState
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
@@ -91,10 +92,10 @@ def test_a_lost_message_does_not_bring_the_residual_back(fault):
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
 def test_only_ef_starts_trials_also_after_a_resume(feedback):
-    state = ServerFeedbackState(named(feedback))
+    state = create_server_state(named(feedback), None, None)
     state.record_model("a", "first")
     state.record_model("a", "second")
-    state = ServerFeedbackState.from_state_dict(state.feedback, state.state_dict())
+    state = create_server_state(state.feedback, None, state.state_dict())
     state.record_model("a", "first")
     assert (state.open_request("a").applied == NEW_TRIAL) == (feedback == "ef")
 

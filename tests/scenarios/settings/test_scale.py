@@ -14,7 +14,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from torch import Tensor
 
-from fl_lowrank.feedback_state.server import ServerFeedbackState
+from fl_lowrank.feedback_state.server import AggregatedFeedbackState
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
@@ -224,16 +224,16 @@ def test_ef21_with_sampled_clients_is_stable(monkeypatch: pytest.MonkeyPatch) ->
     assert max(distances) < 1.3
     assert max(distances[-10:]) < 0.03
 
-    with_factor = ServerFeedbackState.estimate_mean_update
+    with_factor = AggregatedFeedbackState.estimate_mean_update
 
-    def without_factor(state: ServerFeedbackState, name: str) -> Iterator[Tensor]:
+    def without_factor(state: AggregatedFeedbackState, name: str) -> Iterator[Tensor]:
         changed = {s.client: s.weight for s in state.staged}
         known = {c: m.num_examples for c, m in state.clients.items() if m.applied}
         participation = sum(changed.values()) / sum((known | changed).values())
         for part in with_factor(state, name):
             yield part / participation
 
-    monkeypatch.setattr(ServerFeedbackState, "estimate_mean_update", without_factor)
+    monkeypatch.setattr(AggregatedFeedbackState, "estimate_mean_update", without_factor)
     oscillating = sampled_distances()
     assert max(oscillating) > max(distances)
     assert np.mean(oscillating[-10:]) > 2.0 * np.mean(distances[-10:])

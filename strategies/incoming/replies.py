@@ -247,17 +247,38 @@ class ParsedReply(ReceivedReply):
         layouts = tuple(parts.layout.values())
         return parts.records, layouts, parts.manifest.complex, self.opaque
 
+    @property
+    def required_outline(self) -> Hashable:
+        """What must be equal in all replies that one of Flower's strategies gets.
+
+        Flower averages floats of different precision, which unconverted replies have.
+        """
+        if not self.pending.request.keeps_values:
+            return self.outline
+        parts = self.parts
+        arrays = set[Hashable]()
+        for record in parts.records:
+            for name in record.names:
+                t = parts.layout[parts.manifest.flat_name(record, name)]
+                kind = "float" if t.dtype.is_floating_point else t.dtype
+                arrays.add((record.key, name, t.shape, kind))
+        complex_names = parts.manifest.complex | self.pending.sent.list_complex()
+        return frozenset(arrays), complex_names, self.opaque
+
     def measure_other_changes(self) -> float:
         """Return how far ranges, corrections and exact weights move the model."""
         views = self.pending.sent.views
         square = self.measure_corrections() ** 2
         # The mean subtracts the updates that corrections claim to replace.
         square += compute_squared_norm(c.updates for c in self.corrections.values())
+        reasons = {*CHEAP_REASONS}
+        if self.pending.request.keeps_values:  # a dtype can then make weights exact
+            reasons |= {Reason.RESHAPED, Reason.NO_SAVING}
         for name in self.exact.keys() & views.keys():
-            if self.parts.plans[name].reason in CHEAP_REASONS:
+            if self.parts.plans[name].reason in reasons:
                 x = self.exact[name].numpy()
                 old = views[name]
-                if x.shape == old.shape:
+                if x.shape == old.shape and old.dtype.kind == "f":
                     square += compute_squared_norm([np.nan_to_num(x - old, posinf=0.0)])
         for name, (low, high) in self.reply.manifest.ranges.items():
             if name in self.parts.lossy:

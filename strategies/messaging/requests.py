@@ -89,6 +89,7 @@ class RequestBuilder:
             compresses_statistics=uplink.names_statistics,
             metrics_only=uplink.metrics_only and not needs_arrays,
             learning_rate=self.last_nonzero_lr,
+            keeps_values=state.settings.keeps_values,
         )
         if not trains:
             return request

@@ -53,6 +53,8 @@ def check_lossless(record: Record) -> Iterator[str]:
                 tolerance = round_ * _compute_round_rounding(plain, index)
                 found, wanted = to_real(x), to_real(expected[index])
                 require_close(found, wanted, tolerance, "differs from Flower", where)
+                if app.has_lossless_auto and not app.has_share:
+                    require(x.dtype == expected[index].dtype, "another dtype", where)
                 yield "array"
 
 

@@ -174,14 +174,17 @@ def _measure_mean(app: SecureApp, round_: RoundRecord, index: int) -> _Mean:
     return _Mean(found - average(sent) - update, update, rounding)
 
 
-def _may_have_window(app: SecureApp, round_: RoundRecord, array: Array) -> bool:
+def _has_lossless_auto(app: SecureApp) -> bool:
     floats = [x for x in app.arrays if x.kind != "integers"]
     size = sum(math.prod(x.shape) for x in floats)
     wide = sum(math.prod(x.shape) for x in floats if x.dtype == "float64")
-    is_small_float64 = size <= _MAX_SMALL_MODEL and wide > size / 2
+    return app.preset != "compact" and size <= _MAX_SMALL_MODEL and wide > size / 2
+
+
+def _may_have_window(app: SecureApp, round_: RoundRecord, array: Array) -> bool:
     return (
         app.uplink == "auto"
-        and (app.preset == "compact" or not is_small_float64)
+        and not _has_lossless_auto(app)
         and round_.number not in (1, app.resume_after + 1)
         and array.kind not in (*_EXACT_KINDS, "pruned")
         and math.prod(array.shape) > _SMALL_SIZE
@@ -190,7 +193,8 @@ def _may_have_window(app: SecureApp, round_: RoundRecord, array: Array) -> bool:
 
 def _check_received(app: SecureApp, round_: RoundRecord, index: int) -> Iterator[str]:
     array, sent = app.arrays[index], round_.model[index]
-    if array.kind in _EXACT_KINDS or app.downlink is None:
+    is_lossless = app.downlink == "auto" and _has_lossless_auto(app)
+    if array.kind in _EXACT_KINDS or app.downlink is None or is_lossless:
         require(
             all(_is_same(array, fit.received[index], sent) for fit in round_.fits),
             f"clients receive an inexact array of the kind '{array.kind}'",

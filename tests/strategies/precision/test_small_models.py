@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from itertools import count, cycle
 
 import numpy as np
 import pytest
@@ -16,7 +17,9 @@ from fl_lowrank.strategies.messaging.requests import RequestBuilder
 from fl_lowrank.strategies.messaging.run_state import RunState
 from fl_lowrank.strategies.precision.small_models import classify_model
 from fl_lowrank.strategies.running.run import Run
+from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.front_ends import FRONT_ENDS, draw_model, run_front_end, take_step
+from tests.support.small_runs import app_of
 
 SMALL = draw_model((10, 600), (10,), dtype="float64")
 TINY = draw_model((9, 124), (9,), dtype="float64")
@@ -138,6 +141,106 @@ def test_control_variates_do_not_change_the_choice(downlink, expected):
     outcome = run_front_end("Compressed", model, downlink=downlink)
     assert outcome.run.state.precision.has_variates
     assert (outcome.uplinks, outcome.downlink) == ([IDENTITY], expected)
+
+
+def test_counts_are_not_taken_for_the_rounded_model():
+    counts = np.arange(129.0, 255.0)  # they fit bfloat16, and need all its bits
+    outcome = run_front_end("Compressed", [counts + 0.25], step=lambda _: [counts])
+    np.testing.assert_equal(outcome.received[-1], [counts])
+
+
+def test_auto_is_lossless_beside_a_written_rule():
+    rules = f"1: {TOPK}; *: auto"
+    outcome = run_front_end("Compressed", SMALL, uplink=rules, downlink=rules)
+    expected = take_step(SMALL)[0]
+    np.testing.assert_allclose(outcome.received[-1][0], expected, rtol=0, atol=1e-14)
+
+
+def convert_replies(*dtypes):
+    """Return a training step whose replies have the dtypes in turn."""
+    turns = cycle(dtypes)
+
+    def step(arrays):
+        dtype = next(turns)
+        return [x.astype(dtype) for x in take_step(arrays)]
+
+    return step
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
+@pytest.mark.parametrize(
+    ("strategy", "dtypes"),
+    [
+        ("FedAvg", ["f4"]),
+        ("FedAvg", ["f8", "f8", "f2", "f2"]),
+        ("FedAdam", ["f4"]),
+        ("FedMedian", ["f4", "f8"]),
+    ],
+)
+def test_the_model_has_the_dtypes_of_plain_flower(front_end, strategy, dtypes):
+    model = [TINY[0], TINY[1].astype("f4")]
+    plain, ours = (
+        run_front_end(
+            front_end,
+            model,
+            strategy=strategy,
+            step=convert_replies(*dtypes),
+            num_rounds=3,
+            uplink=uplink,
+        )
+        for uplink in (None, "auto")
+    )
+    pairs = zip(
+        [*ours.received, ours.final], [*plain.received, plain.final], strict=True
+    )
+    for found, expected in pairs:
+        for x, y in zip(found, expected, strict=True):
+            np.testing.assert_allclose(x, y, atol=1e-6, strict=True)
+
+
+def test_a_client_with_another_dtype_than_most_is_averaged():
+    def train(arrays, partition):
+        dtype = "f4" if partition == 2 else "f8"
+        return {name: (x + partition).astype(dtype) for name, x in arrays.items()}
+
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0))
+    plain, ours = (
+        server.start(LoopbackGrid(app_of(train), 3), ArrayRecord(TINY), 2).arrays
+        for server in (FedAvg(fraction_evaluate=0.0), strategy)
+    )
+    np.testing.assert_allclose(ours["0"].numpy(), plain["0"].numpy(), atol=1e-5)
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
+@pytest.mark.parametrize("dtype", ["f8", "f4"])
+@pytest.mark.parametrize("factor", [1e9, np.nan])
+def test_a_diverged_reply_is_rejected_in_any_dtype(front_end, dtype, factor):
+    calls = count()
+
+    def step(arrays):
+        if next(calls) == 5:
+            return [(factor * x).astype(dtype) for x in take_step(arrays)]
+        return take_step(arrays)
+
+    outcome = run_front_end(front_end, TINY, step=step, num_rounds=3)
+    expected = take_step(take_step(take_step(TINY)))
+    np.testing.assert_allclose(outcome.final[0], expected[0])
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
+def test_a_personal_array_stays_on_the_client_in_any_dtype(front_end):
+    outcome = run_front_end(front_end, TINY, step=convert_replies("f4"), personal=1)
+    assert outcome.final[0].dtype == "f4"
+    np.testing.assert_equal(outcome.final[1], TINY[1])
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
+def test_a_resumed_run_keeps_the_dtype_of_the_replies(front_end, tmp_path):
+    path, step = tmp_path / "run.ckpt", convert_replies("f4")
+    first = run_front_end(front_end, SMALL, step=step, checkpoint=path)
+    resumed = run_front_end(front_end, SMALL, step=step, num_rounds=3, resume=path)
+    assert resumed.uplinks == [IDENTITY]
+    np.testing.assert_array_equal(resumed.received[0][0], first.final[0], strict=True)
 
 
 def test_client_side_clipping_keeps_its_safe_uplink():

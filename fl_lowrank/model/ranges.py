@@ -19,6 +19,7 @@ Range: TypeAlias = tuple[float, float]
 
 UNBOUNDED: Range = (-math.inf, math.inf)
 _SAMPLED = 4096  # values that are enough to rule out a bound in most arrays
+_MAX_DECAY = 1e-3  # of a weight in one round; far below the error of a first message
 
 
 def detect_clamp_range(x: NDArray[Any], before: NDArray[Any] | None = None) -> Range:
@@ -50,9 +51,20 @@ def _find_bound(
         at_bound = x == bound
         if np.count_nonzero(at_bound) < 2:
             return math.inf
-        if before is not None and (before[at_bound] == bound).all():
+        if before is not None and _has_only_decayed(before[at_bound], bound):
             return math.inf
     return -side * float(bound)
+
+
+def _has_only_decayed(before: NDArray[Any], value: float) -> bool:
+    """Return whether entries that now share a value were equal, and hardly larger.
+
+    Without a gradient, weight decay keeps the equal entries of a quantized model equal.
+    """
+    if not (before == before[0]).all():
+        return False
+    old, new = float(before[0]), float(value)
+    return old == new or 1.0 < old / new <= 1.0 + _MAX_DECAY
 
 
 def enclosing_range(ranges: Iterable[Range]) -> Range:

@@ -48,6 +48,8 @@ def test_manifest_round_trips_ranges_and_rejects_invalid_ones() -> None:
 def test_a_bound_counts_only_if_training_moved_a_value_onto_it() -> None:
     quantized = WEIGHTS.round().clip(-2.0, 2.0)
     assert detect_clamp_range(quantized, before=quantized) == UNBOUNDED
+    decayed = (1.0 - 1e-5) * quantized
+    assert detect_clamp_range(decayed, before=quantized) == UNBOUNDED
     assert detect_clamp_range(quantized.clip(-1.0), before=quantized) == (
         -1.0,
         math.inf,

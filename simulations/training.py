@@ -172,7 +172,9 @@ def loss_gradient(
     with seed_generators(seed):
         for batch_x, batch_y in batches:
             loss = functional.cross_entropy(compute_logits(model, batch_x), batch_y)
-            gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+            gradients: tuple[Tensor | None, ...] = torch.autograd.grad(
+                loss, parameters, allow_unused=True
+            )
             for name, gradient in zip(trainable, gradients, strict=True):
                 if gradient is None:
                     continue

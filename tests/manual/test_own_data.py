@@ -1,0 +1,86 @@
+"""The recipes for one's own data run as printed, from a folder outside the clone."""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from sklearn.datasets import load_digits
+
+from simulations.results import RunFolder
+from simulations.runner.arguments import read_arguments
+from simulations.runner.in_process import train_over_loopback
+from tests.support import simulation_runs
+
+PAGE = (Path(__file__).parents[2] / "docs" / "own-data.md").read_text("utf-8")
+NPZ, IMAGES, SITES = re.findall(
+    r"```python\n(.*?)```\s+```sh\npython -m simulations (.*?)\n", PAGE, re.DOTALL
+)
+
+
+def prepare_npz():
+    code, command = NPZ
+    exec(code, {})
+    return [*command.split(), "--num-clients", "3"]
+
+
+def prepare_images():
+    code, command = IMAGES
+    Path("task.py").write_text(code)
+    digits = load_digits(n_class=4)
+    for index, label in enumerate(digits.target[:200]):
+        folder = Path("images", f"digit {label}")
+        folder.mkdir(parents=True, exist_ok=True)
+        pixels = (15 * digits.images[index]).astype(np.uint8)
+        Image.fromarray(pixels).save(folder / f"{index}.png")
+    return [*command.split(), "--num-clients", "3"]
+
+
+def prepare_sites():
+    code, command = SITES
+    Path("sites.py").write_text(code)
+    x, y = load_digits(n_class=4, return_X_y=True, as_frame=True)
+    (x / 16).assign(label=y).to_csv("table.csv", index=False)
+    return command.split()
+
+
+@pytest.fixture(autouse=True)
+def _enter_users_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    yield
+    for name in "task", "sites":
+        sys.modules.pop(name, None)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("prepare", "num_clients"),
+    [(prepare_npz, 3), (prepare_images, 3), (prepare_sites, 8)],
+)
+def test_a_recipe_learns(prepare, num_clients, tmp_path):
+    (run,) = read_arguments([*prepare(), "--num-rounds", "4"]).runs
+    assert run.num_clients == num_clients
+    train_over_loopback(run.num_clients, replace(run.settings, out=str(tmp_path)))
+    assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.6
+
+
+@pytest.mark.slow(minutes=2)
+def test_ray_and_parallel_jobs_train_the_same_model(tmp_path):
+    command = [*prepare_images(), "--num-rounds", "2", "--uplink", "identity()"]
+    command += ["--model", "task:Net"]
+    for engine in "flower", "loopback":
+        flags = ["--engine", engine, "--name", engine, "--num-jobs", "2"]
+        ended = simulation_runs.run(
+            tmp_path, *command, *flags, environment=simulation_runs.ONE_WORKER
+        )
+        assert ended.exit_code == 0, ended.stderr
+        assert ended.stdout.count("160 training and 40 test samples") == 1
+    folders = tmp_path.glob("runs/*/*/seed-0")
+    losses = [RunFolder(folder).read_rounds()[-1]["loss"] for folder in folders]
+    assert losses == pytest.approx([losses[0]] * 4, rel=1e-3)

@@ -88,11 +88,12 @@ def _list_candidates(
     is_list = any(name.isdigit() and name not in state for name in arrays)
     if is_list:
         trainable = [x for x in model.parameters() if x.requires_grad]
-        parts = [trainable, list(adapter.values())]
+        parts: list[Sequence[Tensor]] = [trainable, list(adapter.values())]
         if len(adapter) >= len(trainable) and set(adapter.values()) != set(trainable):
             parts.reverse()  # the trainable ones may be another adapter of these shapes
-        for order in state.values(), model.parameters(), *parts:
-            yield _match_by_position(arrays, list(order))
+        yield _match_by_position(arrays, list(state.values()))
+        yield _match_by_position(arrays, list(model.parameters()))
+        yield from (_match_by_position(arrays, part) for part in parts)
     else:
         known = adapter | state
         yield {name: known[name] for name in arrays if name in known}

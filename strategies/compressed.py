@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import fields, replace
-from functools import cached_property, wraps
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import wraps
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -14,23 +13,20 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from fl_lowrank.compat.presets import upgrade_wrapper
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.flower.arrays import Model, check_initial, is_same
 from fl_lowrank.flower.compatibility import missing_error
-from fl_lowrank.flower.internals import is_deployed, log
+from fl_lowrank.flower.internals import log
 from fl_lowrank.parsing import values
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
-from fl_lowrank.runtime.pickling import restore_state
 from fl_lowrank.types import Compressor
 
 from .aggregation.inbox import Inbox
 from .aggregation.patience import Patience
 from .aggregation.round import Round
-from .attributes import Namespace, Owner
-from .fedbuff import FedBuff
+from .attributes import ForwardedAttributes
 from .grid import CompressedGrid
 from .inner import traits
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
@@ -40,6 +36,7 @@ from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
 from .running.client_selection import ClientSelectionGrid
+from .running.custom_loop import run_custom_loop
 from .running.loop import EvaluateFn, RunArguments, ShouldStop, run_rounds
 from .running.resending import ResendingGrid
 from .running.run import Run, count_completed_rounds
@@ -50,9 +47,7 @@ from .settings import (
     DEFAULT_PRESET,
     DEFAULT_SCALE_KEY,
     ArraySelection,
-    Settings,
     is_default,
-    unmark_default,
 )
 
 if TYPE_CHECKING:
@@ -63,18 +58,6 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Start = TypeVar("_Start", bound=Callable[..., Result])
 
-#: Names that return a setting, even if the inner strategy has such an attribute.
-_SETTINGS = {field.name for field in fields(Settings)}
-_SETTINGS -= {"who", "resume", "arguments", "secure_downlink", "auto_is_lossless"}
-_CLASH = (
-    "Compressed: %(name)s is an attribute of both Compressed and %(inner)s. "
-    "strategy.%(name)s refers to that of %(owner)s; use strategy.inner.%(name)s for "
-    "the strategy's own, and the arguments of Compressed(...) for settings"
-)
-_SET_DURING_RUN = (
-    "Compressed: %s was set after the run had started, so it applies from the next run"
-)
-_SAMPLING = "Compressed: clients are sampled with seed=%s, %s"
 _NO_RUN = (
     "Compressed: the run has not started, because start() of this wrapper was not "
     "called, so %s. For a custom loop, leave the strategy unwrapped and write "
@@ -94,14 +77,22 @@ def _unless_inner_has_loop(start: _Start) -> _Start:
 
     @wraps(start)
     def dispatch(self: Compressed, *args: Any, **kwargs: Any) -> Result:
-        if traits.overrides_start(self.inner):
-            return self._start_custom_loop(*args, **kwargs)
-        return start(self, *args, **kwargs)
+        if not traits.overrides_start(self.inner):
+            return start(self, *args, **kwargs)
+        with self._running():
+            return run_custom_loop(
+                self.inner,
+                self._run_settings,
+                args,
+                kwargs,
+                samples_freely=self._samples_freely,
+                on_run=self._set_run,
+            )
 
     return cast(_Start, dispatch)
 
 
-class Compressed(Strategy):
+class Compressed(ForwardedAttributes, Strategy):
     """Wrap a Flower strategy so that updates and the global model are compressed.
 
     With the Message API (``flwr.serverapp.strategy``), add ``mods=[CompressionMod()]``
@@ -288,6 +279,8 @@ class Compressed(Strategy):
     True
     """
 
+    _has_warned_of_no_run = False
+
     def __init__(
         self,
         inner: Strategy | LegacyStrategy,
@@ -326,8 +319,7 @@ class Compressed(Strategy):
             # in its own __init__, so __new__ cannot choose the class.
             self.__class__ = _with_legacy_api(type(self))
         self.inner = cast(Strategy, inner)
-        #: The arguments as the user has written them, which attributes return.
-        self._keywords: dict[str, Any] = {}
+        self._keywords = {}
         self._update_settings(
             uplink=uplink,
             feedback=feedback,
@@ -352,37 +344,7 @@ class Compressed(Strategy):
         self._current_run: Run | None = None
         self._patience = Patience()
         self._has_warned = False
-        self._is_running = False
-        self._reported_clashes: set[str] = set()
-        self.__dict__ = Namespace(vars(self), self._find_owner)
-        self._is_initialized = True
-
-    #: Whether `__init__` has finished; from then on `__setattr__` forwards assignments.
-    _is_initialized = False
-    #: Deleted attributes of the inner strategy, to which an assignment returns them.
-    _deleted_names = frozenset[str]()
-    _has_warned_of_no_run = False
-
-    def _update_settings(self, **changes: Any) -> None:
-        """Parse the arguments with ``changes``; if they are invalid, change nothing."""
-        keywords = self._keywords | {
-            name: tuple(value) if isinstance(value, Iterator) else value
-            for name, value in changes.items()
-        }
-        self._run_settings = Settings.parse("Compressed", self.inner, keywords)
-        self._keywords = keywords
-
-    @cached_property
-    def _run_settings(self) -> Settings:
-        """The settings of the next run; derived here only for an old pickle."""
-        return Settings.parse("Compressed", self.inner, self._keywords)
-
-    def __setstate__(self, state: Any) -> None:
-        restore_state(self, state, getattr(super(), "__setstate__", None))
-        unset = {"preset": DEFAULT_PRESET, "node_timeout": DEFAULT_NODE_TIMEOUT}
-        self.__dict__ = Namespace(
-            upgrade_wrapper(vars(self), **unset), self._find_owner
-        )
+        self._begin_forwarding()
 
     @property
     def ledger(self) -> Ledger:
@@ -490,21 +452,14 @@ class Compressed(Strategy):
         resume = values.parse_path(resume) or settings.resume
         settings = replace(settings, resume=resume)
         is_loop = settings.resume is None and self._is_called_in_loop(initial_arrays)
-        overlaps = self._can_overlap_evaluation(grid, should_stop)
         run = Run(
             settings,
             self.inner,
-            overlaps=overlaps,
+            overlaps=self._can_overlap_evaluation(grid, should_stop),
             is_single_round=num_rounds == 1 and not is_loop,
             samples_freely=self._samples_freely(grid),
         )
-        if overlaps and timeout is not None:
-            run.set_timeout(2 * timeout)  # a client may have to evaluate first
-        else:
-            run.set_timeout(timeout)
-        run.choose_sampling_seed()  # before the app's callbacks can draw or seed
-        run.progress = run.begin(initial_arrays, grid)
-        run.state.recovery.num_rounds = num_rounds
+        run.start(grid, initial_arrays, num_rounds, timeout, evict)
         self._current_run = run
         self._patience = Patience()
 
@@ -517,12 +472,6 @@ class Compressed(Strategy):
                 exact=fitted.exact, names_statistics=fitted.names_statistics
             )
             grid = ResendingGrid(with_coalescing(grid, run.state.registry), run)
-        if is_deployed():
-            run.cache_models_on_clients()
-
-        if evict:
-            run.state.evict(evict)
-        run.save_checkpoint()  # so that no request ID is ever used twice
 
         # The loop calls configure_train, aggregate_train and so on, as Flower's does.
         arguments = RunArguments(
@@ -534,7 +483,7 @@ class Compressed(Strategy):
             evaluate_fn,
             should_stop,
         )
-        _log_sampling_seed(run)
+        run.log_sampling_seed()
         arguments.log_header(type(self.inner).__name__, run.progress.arrays)
         self.summary()
         with device_of_app(), self._running():  # subclasses may override those methods
@@ -582,124 +531,8 @@ class Compressed(Strategy):
             log(WARNING, _START_IN_LOOP)
         return is_loop
 
-    def _start_custom_loop(self, *args: Any, **given: Any) -> Result:
-        """Run the strategy's own ``start`` over a `CompressedGrid`.
-
-        A resumed strategy starts from the model that was last sent to the clients, and
-        counts its rounds from 1 again. `FedBuff` resumes from its last model version.
-        """
-        settings = replace(self._run_settings, who="CompressedGrid", linear=False)
-        resume = values.parse_path(given.pop("resume", None))
-        settings = replace(settings, resume=resume or settings.resume)
-        evict = given.pop("evict", ())
-
-        # The app's start() may have any signature, so arguments are found by type.
-        grids = list[CompressedGrid]()
-
-        def wrap(grid: Grid) -> CompressedGrid:
-            wrapped = CompressedGrid._from_settings(
-                grid, settings, self.inner, samples_freely=self._samples_freely(grid)
-            )
-            grids.append(wrapped)
-            return wrapped
-
-        args, given = _replace_arguments(args, given, Grid, wrap)
-        if not grids:
-            with self._running():
-                return self.inner.start(*args, **given)
-        grid = grids[-1]
-        self._current_run = grid._run
-
-        # Continue from the checkpoint.
-        model = grid.last_model
-        if model is not None:
-            args, given = _replace_arguments(args, given, ArrayRecord, lambda _: model)
-        if evict:
-            grid._run.evict(evict)
-        if isinstance(self.inner, FedBuff):
-            given["progress"] = grid.lead()  # checkpoints need its versions
-            _log_sampling_seed(grid._run)
-
-        with self._running():
-            result = self.inner.start(*args, **given)
-
-        if isinstance(result, Result):  # the app's start() may return anything
-            grid.save(result.arrays)
-        if isinstance(self.inner, FedBuff):
-            progress = grid._run.progress
-            for version, metrics in result.train_metrics_clientapp.items():
-                metrics.update(progress.omit_app_keys(grid.ledger.round(version)))
-        grid._run.state.log_summary()
-        return result
-
-    @contextmanager
-    def _running(self) -> Iterator[None]:
-        self._is_running = True
-        try:
-            yield
-        finally:
-            self._is_running = False
-
-    def __getattr__(self, name: str) -> Any:
-        """Return a setting, or an attribute of the inner strategy."""
-        if name in ("inner", "_run_settings", "_keywords") or name.startswith("__"):
-            raise AttributeError(name)
-        if name in _SETTINGS:
-            self._report_clash(name, "Compressed")
-            return unmark_default(getattr(self._run_settings, name))
-        if name in self._keywords and not hasattr(self.inner, name):
-            return unmark_default(self._keywords[name])
-        return getattr(self.inner, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Set a setting, an attribute of the inner strategy, or else the wrapper's."""
-        owner = self._find_owner(name)
-        if owner is Owner.WRAPPER:
-            super().__setattr__(name, value)
-        elif owner is Owner.SETTINGS:
-            self._set_setting(name, value)
-        else:
-            if name in self._keywords:
-                self._report_clash(name, type(self.inner).__name__)
-            setattr(self.inner, name, value)
-
-    def __delattr__(self, name: str) -> None:
-        """Delete an attribute where an assignment would set it."""
-        owner = self._find_owner(name)
-        if owner is Owner.WRAPPER:
-            super().__delattr__(name)
-        elif owner is Owner.SETTINGS:
-            msg = f"Compressed: the setting {name} cannot be deleted; assign a value"
-            raise AttributeError(msg)
-        else:
-            delattr(self.inner, name)
-            self._deleted_names |= {name}
-
-    def _find_owner(self, name: str) -> Owner:
-        """Return whose attribute a name is; most settings hide the inner strategy's."""
-        if not self._is_initialized or name in vars(self) or hasattr(type(self), name):
-            return Owner.WRAPPER
-        if name in _SETTINGS:
-            return Owner.SETTINGS
-        if hasattr(self.inner, name) or name in self._deleted_names:
-            return Owner.INNER
-        return Owner.SETTINGS if name in self._keywords else Owner.WRAPPER
-
-    def _set_setting(self, name: str, value: Any) -> None:
-        if name not in self._keywords:
-            msg = f"Compressed: {name} follows from the settings, and cannot be set"
-            raise AttributeError(msg)
-        self._report_clash(name, "Compressed")
-        self._update_settings(**{name: value})
-        if self._is_running:
-            log(WARNING, _SET_DURING_RUN, name)
-
-    def _report_clash(self, name: str, owner: str) -> None:
-        """Warn once if the inner strategy has an attribute with one of our names."""
-        if name not in self._reported_clashes and hasattr(self.inner, name):
-            self._reported_clashes.add(name)
-            inner = type(self.inner).__name__
-            log(WARNING, "%s", _CLASH % {"name": name, "inner": inner, "owner": owner})
+    def _set_run(self, run: Run) -> None:
+        self._current_run = run
 
     @cpu_by_default()
     def configure_train(
@@ -852,31 +685,6 @@ class Compressed(Strategy):
             feedback = run.state.feedback_state.feedback
             traits.check_individual_updates(type(inner).__name__, feedback)
         return messages
-
-
-def _log_sampling_seed(run: Run) -> None:
-    """Log the seed of client sampling and its source, if the run has one."""
-    seed = run.choose_sampling_seed()
-    if seed is None:
-        return
-    if run.settings.seed is None:
-        log(INFO, _SAMPLING, seed, "drawn from Python's random when the run began")
-    else:
-        log(INFO, _SAMPLING, seed, "which random.seed() does not change")
-
-
-def _replace_arguments(
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    kind: type,
-    change: Callable[[Any], object],
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a call, with ``change`` applied to those of a type."""
-
-    def convert(value: object) -> object:
-        return change(value) if isinstance(value, kind) else value
-
-    return tuple(map(convert, args)), {k: convert(v) for k, v in kwargs.items()}
 
 
 def _with_legacy_api(cls: type[Compressed]) -> type[Compressed]:

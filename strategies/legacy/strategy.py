@@ -17,12 +17,10 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import NUMPY, log
 from fl_lowrank.legacy.arrays import to_tensors
 
-from .. import overrides
-from ..attributes import Owner
+from ..attributes import LegacyAttributes
 from ..inner.traits import unwrap_strategies
 from ..ledger import Purpose
 from ..running.run import Run
-from ..settings import Settings
 from .calls import Calls, copy_parameters, is_rejected
 from .hooks import watch
 from .inbox import is_flower_mean
@@ -30,12 +28,10 @@ from .recipients import is_called_by_flower_loop, is_flower_manager, list_grids
 from .shapes import intercept_flower_aggregation
 from .transport import Transport, argument, node_id_of
 
-#: Members of `Compressed` that yield to an inner strategy's attribute of the same name.
-_SHARED_NAMES = frozenset(("evict", "ledger", "start", "summary"))
 _OF_A_RUN = "_transport", "_current_run", "_last_model"
 
 
-class LegacyStrategy(Strategy):
+class LegacyStrategy(LegacyAttributes, Strategy):
     """A mixin that makes `Compressed` a strategy of the legacy API.
 
     The methods follow the rounds, and leave instructions and results as they are;
@@ -46,12 +42,7 @@ class LegacyStrategy(Strategy):
     inner: Any
     #: The arguments of `add_legacy_api` that have created the class.
     _origin: tuple[type, type]
-    _keywords: Mapping[str, Any]
-    _run_settings: Settings
     _current_run: Run | None
-    _is_running: bool
-    _is_initialized: bool
-    _deleted_names: frozenset[str]
     _samples_freely: Callable[..., bool]
     _transport: Transport | None = None
     #: The last round in the checkpoint from which the run has resumed.
@@ -285,37 +276,6 @@ class LegacyStrategy(Strategy):
         transport.calls.end_round()
         _move_rejected_results(args, kwargs)
         return transport
-
-    # The wrapper stands in for the inner strategy wherever an app looks at it.
-
-    @property  # type: ignore[misc]  # read-only
-    def __class__(self) -> type:
-        # Custom servers choose their code path with isinstance(self.strategy, ...), and
-        # would silently take another one. Only this property can answer that test.
-        return self.inner.__class__ if "inner" in vars(self) else type(self)
-
-    def __getattribute__(self, name: str) -> Any:
-        if name in _SHARED_NAMES and hasattr(self.inner, name):
-            return getattr(self.inner, name)
-        value = object.__getattribute__(self, name)
-        if name in ("configure_fit", "evaluate"):  # also those of the app's subclass
-            return overrides.active.wrap_legacy_method(self, name, value)
-        return value
-
-    def __getattr__(self, name: str) -> Any:
-        """Return an attribute of the inner strategy, or else a setting."""
-        if name != "inner" and not name.startswith("__") and hasattr(self.inner, name):
-            return getattr(self.inner, name)
-        return super().__getattr__(name)  # type: ignore[misc]  # that of Compressed
-
-    def _find_owner(self, name: str) -> Owner:
-        """Return whose attribute a name is; the inner strategy may read a new one."""
-        is_own = name in vars(self) or hasattr(type(self), name)
-        if not self._is_initialized or (is_own and name not in _SHARED_NAMES):
-            return Owner.WRAPPER
-        if hasattr(self.inner, name) or name in self._deleted_names:
-            return Owner.INNER
-        return Owner.SETTINGS if name in self._keywords else Owner.INNER
 
     def __repr__(self) -> str:
         return f"Compressed({self.inner!r})"

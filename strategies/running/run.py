@@ -24,7 +24,7 @@ from fl_lowrank.feedback import Feedback, named
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.flower.arrays import Model, layout_of_views, views_of
-from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
@@ -64,6 +64,7 @@ _Method = TypeVar("_Method", bound=Callable[..., Any])
 _NO_UPLINK = Uplink(parse_scheduled(LOSSLESS))
 #: Too many to guess from a few samples, and few enough for a signed 64-bit integer.
 _SAMPLING_SEED_BITS = 63
+_SAMPLING = "Compressed: clients are sampled with seed=%s, %s"
 _PERSONAL_IS_OFF = (
     "%s: personal= has no effect with uplink=None, so clients send these arrays to the "
     'server. To keep them on the clients without compression, use uplink="identity()"'
@@ -185,6 +186,28 @@ class Run:
         if "_sampling_seed" not in state:  # before release 0.13
             self._sampling_seed = state["settings"].seed
         vars(self).update(state, lock=RLock(), registration_lock=Lock())
+
+    def start(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int,
+        timeout: float | None,
+        evict: str | Sequence[str],
+    ) -> None:
+        """Begin the run with the arguments of `Compressed.start`, and checkpoint it."""
+        if self.state.in_flight.overlaps_evaluation and timeout is not None:
+            self.set_timeout(2 * timeout)  # a client may have to evaluate first
+        else:
+            self.set_timeout(timeout)
+        self.choose_sampling_seed()  # before the app's callbacks can draw or seed
+        self.progress = self.begin(initial_arrays, grid)
+        self.state.recovery.num_rounds = num_rounds
+        if is_deployed():
+            self.cache_models_on_clients()
+        if evict:
+            self.state.evict(evict)
+        self.save_checkpoint()  # so that no request ID is ever used twice
 
     @_synchronized
     def begin(
@@ -386,6 +409,16 @@ class Run:
             uplink = self.settings.describe_uplink()
             feedback = self.state.feedback_state.feedback
             log(INFO, "%s: %s, feedback %s", self.settings.who, uplink, feedback)
+
+    def log_sampling_seed(self) -> None:
+        """Log the seed of client sampling and its source, if the run has one."""
+        seed = self.choose_sampling_seed()
+        if seed is None:
+            return
+        if self.settings.seed is None:
+            log(INFO, _SAMPLING, seed, "drawn from Python's random when the run began")
+        else:
+            log(INFO, _SAMPLING, seed, "which random.seed() does not change")
 
     def log_summary_after(self, owner: object) -> None:
         """Log the summary when an object is released, if the app has its own loop."""

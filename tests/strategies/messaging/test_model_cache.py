@@ -59,13 +59,13 @@ def run(
 @pytest.fixture
 def deployed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the server behave as if a SuperLink had started it."""
-    monkeypatch.setattr("fl_lowrank.strategies.compressed.is_deployed", lambda: True)
+    monkeypatch.setattr("fl_lowrank.strategies.running.run.is_deployed", lambda: True)
 
 
 @pytest.mark.slow
 def test_caching_does_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     plain, before = run()
-    monkeypatch.setattr("fl_lowrank.strategies.compressed.is_deployed", lambda: True)
+    monkeypatch.setattr("fl_lowrank.strategies.running.run.is_deployed", lambda: True)
     kept, after = run()
     assert kept.arrays == plain.arrays
     assert before == {("train", True): 16, ("evaluate", True): 16}

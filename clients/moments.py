@@ -192,7 +192,10 @@ def _to_numpy(x: Tensor) -> np.ndarray[Any, np.dtype[Any]]:
 
 
 def _match_parameter(x: Tensor, parameter: Tensor, name: str) -> Tensor:
-    """Check a received moment's shape, and convert it to its parameter's dtype."""
+    """Check a received moment's shape, and give it its parameter's dtype and strides.
+
+    Fused optimizers pair the entries of both tensors by their order in memory.
+    """
     wanted = _as_real(parameter)
     if x.shape != wanted.shape:
         msg = (
@@ -202,4 +205,8 @@ def _match_parameter(x: Tensor, parameter: Tensor, name: str) -> Tensor:
         )
         raise SettingError(msg)
     moment = x.to(wanted.dtype)
-    return torch.view_as_complex(moment) if parameter.is_complex() else moment
+    if parameter.is_complex():
+        moment = torch.view_as_complex(moment)
+    if parameter.is_contiguous():
+        return moment.contiguous()
+    return torch.empty_like(parameter).copy_(moment)

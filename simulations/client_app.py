@@ -30,6 +30,7 @@ from .device_reports import DEVICE_KEY, report_device
 from .models import build_model
 from .training import (
     OPTIMIZERS,
+    channels_last,
     evaluate,
     loss_gradient,
     select_device,
@@ -105,6 +106,7 @@ def train(msg: Message, context: Context) -> Message:
     optimizer = new_optimizer(model, cast(float, config["lr"]), settings.momentum)
     content = RecordDict()
     if isinstance(optimizer, torch.optim.Optimizer):
+        x = channels_last(model, x)  # first, so that the moments get that format too
         load_moments(optimizer, model, msg.content)
     loss = train_locally(
         model,

@@ -176,3 +176,18 @@ def test_unsupported_optimizer_and_mismatched_model_are_rejected() -> None:
         moments_of(torch.optim.Adagrad(model.parameters()), model)
     with pytest.raises(SettingError, match="1 of 1 parameters"):
         moments_of(torch.optim.AdamW(model.parameters()), frozen())
+
+
+def test_a_fused_optimizer_continues_with_a_channels_last_kernel() -> None:
+    """Two of Adam's steps with one gradient g leave the first moment 0.19 g."""
+    model = nn.Conv2d(3, 2, 2, bias=False).to(memory_format=torch.channels_last)
+    gradient = torch.arange(24.0).reshape(2, 3, 2, 2)
+    model.weight.grad = gradient.to(memory_format=torch.channels_last)
+    content = RecordDict()
+    for _ in range(2):
+        optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+        load_moments(optimizer, model, content)
+        optimizer.step()
+        content["moments"] = moments_of(optimizer, model)
+    found = optimizer.state[model.weight]["exp_avg"]
+    torch.testing.assert_close(found, 0.19 * gradient)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import pytest
 import torch
-from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from fl_lowrank.research.moments import FIRST
 from fl_lowrank.tools.testing import LoopbackGrid
-from simulations.client_app import app
+from simulations.client_app import app, local_gradient
 from simulations.config import Settings, default_run_config
 from simulations.data import load_dataset, partition_dataset
 from simulations.models import build_model
+from tests.support.mod_requests import message
 
 NUM_CLIENTS = 3
 #: One batch holds all samples of a client, so their order does not matter.
@@ -40,11 +42,20 @@ def select_samples(settings: Settings, client: int, task: str) -> tuple[Tensor, 
     return data.train_x[chosen], data.train_y[chosen]
 
 
-def ask(settings: Settings, client: int, task: str, round_: int = 1) -> RecordDict:
+def compute_gradient(settings: Settings, client: int) -> dict[str, Tensor]:
+    x, y = select_samples(settings, client, "train")
+    model = create_model(settings)
+    cross_entropy(model(x), y).backward()
+    return {name: parameter.grad for name, parameter in model.named_parameters()}
+
+
+def ask(
+    settings: Settings, client: int, task: str, round_: int = 1, **records: ArrayRecord
+) -> RecordDict:
     grid = LoopbackGrid(app, NUM_CLIENTS, run_config=settings.to_run_config())
     arrays = ArrayRecord(create_model(settings).state_dict())
     config = ConfigRecord({"lr": LR, "server-round": round_})
-    content = RecordDict({"arrays": arrays, "config": config})
+    content = RecordDict({"arrays": arrays, "config": config, **records})
     (reply,) = grid.send_and_receive([Message(content, grid.node_ids[client], task)])
     return reply.content
 
@@ -82,3 +93,30 @@ def test_a_client_evaluates_on_the_samples_that_it_holds_out(client: int) -> Non
     }
     found = ask(settings, client, "evaluate")["metrics"]
     assert dict(found) == pytest.approx(expected, rel=1e-5)
+
+
+def test_each_round_has_its_own_batches() -> None:
+    settings = create_settings(batch_size=4, local_steps=1)
+    first, again, second = (
+        ask(settings, 0, "train", round_)["metrics"]["train_loss"]
+        for round_ in (1, 1, 2)
+    )
+    assert first == again != second
+
+
+def test_a_client_continues_from_the_moments_that_it_receives() -> None:
+    """Two of Adam's steps with one gradient g leave the first moment 0.19 g."""
+    settings = create_settings(optimizer="adamw", moments="float32", local_steps=1)
+    moments = ask(settings, 0, "train")["moments"]
+    found = ask(settings, 0, "train", moments=moments)["moments"].to_torch_state_dict()
+    for name, gradient in compute_gradient(settings, 0).items():
+        torch.testing.assert_close(found[FIRST + name], 0.19 * gradient)
+
+
+def test_importance_weights_get_the_gradient_of_the_clients_loss() -> None:
+    settings = create_settings()
+    node_config = {"partition-id": 1, "num-partitions": NUM_CLIENTS}
+    context = Context(1, 7, node_config, RecordDict(), settings.to_run_config())
+    request = message(None, {"server-round": 1})
+    found = local_gradient(create_model(settings).state_dict(), request, context)
+    torch.testing.assert_close(found, compute_gradient(settings, 1))

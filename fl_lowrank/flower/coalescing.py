@@ -216,7 +216,7 @@ def pack(record: ArrayRecord, *, tied: bool = False) -> bytes | None:
 def unpack(data: object) -> ArrayRecord:
     """Restore the arrays that `pack` has written; raise `WireError` on other input."""
     if not isinstance(data, bytes):
-        raise _invalid_message(TypeError(f"arrays in a {type(data).__name__}"))
+        raise _invalid_message(TypeError(f"arrays of type {type(data).__name__}"))
     reader = open_sealed(data)
     try:
         rows = _parse_rows(_decompress_part(reader, _MAX_TEXT).decode())

@@ -339,7 +339,7 @@ def _set_record_list(rows: Any) -> Any:
         (lambda m: m[KEY].update({"more": 5}), "1 records that"),
         (lambda m: m.update({"7": MetricRecord()}), "1 records that"),
         (lambda m: m.update({"0": MetricRecord()}), "not enough values"),
-        (lambda m: m.update({"0": MetricRecord({"": 5})}), "arrays in a int"),
+        (lambda m: m.update({"0": MetricRecord({"": 5})}), "arrays of type int"),
         (lambda m: m.update({"0": ConfigRecord({"": b"FL"})}), "found 2 bytes"),
         (lambda m: m["0"].update({"more": b""}), "too many values"),
         (lambda m: m.__delitem__("0"), "KeyError('0')"),

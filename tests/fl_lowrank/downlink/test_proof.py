@@ -28,3 +28,22 @@ def test_a_node_without_proof_continues_only_with_replays(replays):
     network = Network(replays=replays)
     network.send(train_model(0), 0)
     assert network.server.hand_over(network.server.clients["a"], Proof()) == replays
+
+
+def test_later_replays_do_not_publish_an_earlier_reference(tmp_path):
+    network = Network(replays=False)
+    network.send(train_model(0), 0)
+    network.server.replays = True
+    network.restart(tmp_path / "run.ckpt")
+    assert not network.server.hand_over(network.server.clients["a"], Proof())
+
+
+def test_a_new_node_gets_no_delta_from_before_the_reference_that_it_proves():
+    network = Network(replays=False)
+    network.send(train_model(0), 0)
+    network.send(train_model(1), 1, lose="reply")
+    proven = network.messages["a"].reference
+    proof = Proof("asked", prove_reference(network.states["a"], "asked"))
+    assert network.server.hand_over(network.server.clients["a"], proof)
+    network.send(train_model(2), 2)
+    assert [delta.before for delta in network.messages["a"].links] == [proven]

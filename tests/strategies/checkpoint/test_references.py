@@ -40,3 +40,20 @@ def test_old_references_stay_until_a_new_checkpoint_is_written(tmp_path):
 
     assert write(folder, succeeds=False) == old
     assert write(folder, succeeds=True) == new
+
+
+def test_a_resume_without_replays_does_not_repeat_a_lost_replay(tmp_path):
+    network = Network(num_nodes=4, replays=True)
+    network.send(train_model(0), 0, "abcd")
+    network.send(train_model(1), 1, "bcd")
+    of_others = network.messages["b"].reference
+    network.send(train_model(2), 2, "abcd", lose="request")
+    assert of_others in [delta.before for delta in network.messages["a"].links]
+
+    folder = ReferenceFolder(tmp_path / "run.ckpt")
+    stored = folder.save(network.server)
+    folder.write_files(lambda: True)
+    network.server = Network(replays=False).server
+    folder.load(network.server, stored)
+    network.send(train_model(3), 3, "abcd")
+    assert of_others not in [delta.before for delta in network.messages["a"].links]

@@ -6,6 +6,7 @@ and clients exchange only Flower's protobuf bytes.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
@@ -26,6 +27,8 @@ from simulations.loopback import LoopbackGrid
 from strategies import Compressed
 
 NUM_CLIENTS = 2
+#: If this environment variable is not empty, the model starts small and in float64.
+SMALL_VARIABLE = "RELEASE_APP_IS_SMALL"
 Model: TypeAlias = dict[str, np.ndarray]
 #: Delivers a request to a client, by its index and the method; returns the reply.
 Deliver: TypeAlias = Callable[[int, str, bytes], bytes]
@@ -44,7 +47,10 @@ def initial_model() -> Model:
     rng = np.random.default_rng(0)
     shapes = {"embedding": (200, 96), "weight": (96, 128), "frozen": (32, 32)}
     shapes |= {"bn.weight": (16,), "bn.bias": (16,), "bn.running_mean": (16,)}
-    model = {n: rng.normal(size=shape).astype("f4") for n, shape in shapes.items()}
+    dtype = "f4"
+    if os.environ.get(SMALL_VARIABLE):
+        shapes["embedding"], dtype = (20, 96), "f8"
+    model = {n: rng.normal(size=shape).astype(dtype) for n, shape in shapes.items()}
     return model | {
         "bn.running_var": np.ones(16, "f4"),
         "bn.num_batches_tracked": np.array(0),

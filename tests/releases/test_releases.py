@@ -18,6 +18,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from tests.releases.app import (
     NUM_CLIENTS,
+    SMALL_VARIABLE,
     Model,
     distance,
     initial_model,
@@ -251,3 +252,22 @@ def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
     initial = legacy_runs.initial_model()
     assert legacy_runs.distance(final[-1:], initial[-1:]) < 1e-6
     assert legacy_runs.distance(final[:1], initial[:1]) > 0.1
+
+
+@pytest.mark.parametrize("api", ["message", "legacy"])
+@pytest.mark.parametrize("old", [mark_case("0cb79b0")], indirect=True)
+def test_the_server_decides_how_a_small_float64_model_is_sent(
+    old: OldPeer, api: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(SMALL_VARIABLE, "1")
+    old.set_variable(SMALL_VARIABLE, "1")
+    try:
+        lossless = train(TODAY, old, api, tmp_path / "old clients", {}, NUM_ROUNDS)
+        rounded = train(old, TODAY, api, tmp_path / "old server", {}, NUM_ROUNDS)
+    finally:
+        old.set_variable(SMALL_VARIABLE, "")
+    expected = train_uncompressed(NUM_ROUNDS)
+    moved = distance(expected, initial_model())
+    assert distance(lossless.model, expected) < 1e-6 * moved  # clients use float32
+    assert distance(rounded.model, expected) < 1e-3 * moved
+    assert rounded.bytes_up < lossless.bytes_up / 2

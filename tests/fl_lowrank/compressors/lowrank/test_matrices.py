@@ -93,6 +93,13 @@ def test_powersgd_replaces_a_stale_warm_start(
     assert sum(errors) / 50 <= 1 - share
 
 
+def test_powersgd_replaces_a_warm_start_along_a_minor_singular_vector() -> None:
+    """Power iteration would never leave that vector, and so lose nearly all of x."""
+    x = torch.diag(torch.tensor([1.0, 1000.0] + [0.0] * 18))
+    y = send(PowerSgd(1), x, state={"right": torch.eye(20, 1)})
+    assert error(x, y) < 0.01
+
+
 @pytest.mark.parametrize("bad", ["zeros", "huge", "rank one", "tiny"])
 def test_powersgd_keeps_its_bound_with_a_degenerate_warm_start(bad: str) -> None:
     x = harmonic(40, 24).to(torch.float32)

@@ -35,10 +35,10 @@ from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.feedback_state.server import ServerFeedbackState
-from fl_lowrank.flower.arrays import SentModel
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
-from fl_lowrank.model.encoding import split_update
+from fl_lowrank.model.reading import split_update
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.aggregation.round import Round
 from fl_lowrank.strategies.incoming.matching import PendingRequest

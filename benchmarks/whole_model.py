@@ -45,7 +45,7 @@ from fl_lowrank import ModelCodec
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.errors import quiet
-from fl_lowrank.flower.arrays import record_to_tensors, views_of
+from fl_lowrank.flower.conversions import record_to_tensors, views_of
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.rng import Rng

@@ -12,8 +12,8 @@ from fl_lowrank.compressors import Waterfill
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import SMALL, Layout, ModelCodec, layout_of
-from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.lazy import provide
+from fl_lowrank.model.writing import Encoded
 from fl_lowrank.rng import Rng
 from fl_lowrank.types import State
 from fl_lowrank.wire.payloads import num_bytes

@@ -17,7 +17,7 @@ from flwr.app import Context, Message
 from torch import Tensor
 
 from fl_lowrank.errors import InputError, SettingError, log
-from fl_lowrank.flower.arrays import copy_to_tensors
+from fl_lowrank.flower.conversions import copy_to_tensors
 from fl_lowrank.model.lazy import select
 from fl_lowrank.model.survey import survey_update
 from fl_lowrank.plan.relations import UNKNOWN_SOURCE

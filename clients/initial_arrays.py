@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord, Context
 
 from fl_lowrank.downlink.initial import fingerprint_content
 from fl_lowrank.downlink.reference_model import fingerprint
-from fl_lowrank.flower.arrays import provide_tensors, views_of
+from fl_lowrank.flower.conversions import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.initial_model import LOADING
 from fl_lowrank.model.lazy import TensorStore, from_sources, merge

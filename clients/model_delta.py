@@ -15,7 +15,8 @@ from torch import Tensor
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.compat import servers
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import Model, check_readable, layout_of_views
+from fl_lowrank.flower.conversions import check_readable, layout_of_views
+from fl_lowrank.flower.model import Model
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.model.lazy import provide

@@ -17,7 +17,7 @@ from flwr.app import ConfigRecord, Context
 
 from fl_lowrank.downlink.initial import MIN_OFFERED_BYTES, fingerprint_content
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.flower.arrays import provide_tensors, views_of
+from fl_lowrank.flower.conversions import provide_tensors, views_of
 from fl_lowrank.flower.internals import is_deployed, log
 from fl_lowrank.initial_model import LOADING, restore_generators
 from fl_lowrank.model.lazy import Source, TensorStore, from_sources, select, sources_of

@@ -21,7 +21,7 @@ from fl_lowrank.downlink.client import apply_broadcast, prove_reference
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.flower.arrays import (
+from fl_lowrank.flower.conversions import (
     as_complex,
     is_complex,
     layout_of_views,

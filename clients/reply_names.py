@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import Model
+from fl_lowrank.flower.model import Model
 from fl_lowrank.plan import relations
 from fl_lowrank.plan.alignment import ListAligner, is_list, refuse_reply
 from fl_lowrank.plan.facts import NameFacts, Patterns, matches

@@ -13,8 +13,9 @@ from fl_lowrank.compat import servers
 from fl_lowrank.errors import CompressionError, ProtocolError, SettingError, WireError
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
-from fl_lowrank.flower.arrays import Model, single_array_record, wrap_bytes_in_record
+from fl_lowrank.flower.conversions import single_array_record, wrap_bytes_in_record
 from fl_lowrank.flower.internals import ClientAppCallable
+from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.slices import cut_model, find_slices
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact

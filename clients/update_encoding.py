@@ -25,7 +25,6 @@ from fl_lowrank.model.corrections import (
     pack_corrections,
     zero_entries,
 )
-from fl_lowrank.model.encoding import Encoded
 from fl_lowrank.model.lazy import (
     Source,
     TensorStore,
@@ -35,6 +34,7 @@ from fl_lowrank.model.lazy import (
     spill,
 )
 from fl_lowrank.model.review import Draft, encode_and_review
+from fl_lowrank.model.writing import Encoded
 from fl_lowrank.plan.guarantees import (
     find_endangered,
     find_endangered_in_delta,

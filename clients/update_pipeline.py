@@ -21,13 +21,13 @@ from fl_lowrank.compat.plans import convert_findings
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.absence import tighten_request
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.flower.arrays import (
-    Model,
+from fl_lowrank.flower.conversions import (
     build_array,
     copy_to_tensors,
     is_complex,
     view_as_tensor,
 )
+from fl_lowrank.flower.model import Model
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.model.exact_arrays import encode_exact, is_exact
 from fl_lowrank.model.ranges import UNBOUNDED, detect_clamp_range

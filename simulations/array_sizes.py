@@ -9,8 +9,8 @@ from contextlib import suppress
 from flwr.app import ArrayRecord, Message
 
 from fl_lowrank.errors import CompressionError
-from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.coalescing import find_tied_arrays
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.model.codec import read_sizes
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.wire.requests import STYPE, Reply

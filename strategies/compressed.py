@@ -16,9 +16,10 @@ from flwr.serverapp.strategy import Result, Strategy
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.feedback_state.create import MemoryMode
-from fl_lowrank.flower.arrays import Model, check_initial, is_same
 from fl_lowrank.flower.compatibility import missing_error
+from fl_lowrank.flower.conversions import check_initial, is_same
 from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.model import Model
 from fl_lowrank.parsing import values
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.types import Compressor

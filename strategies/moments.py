@@ -31,7 +31,7 @@ from fl_lowrank.feedback_state.update_statistics import (
     UpdateNorm,
     decode_and_check_norms,
 )
-from fl_lowrank.flower.arrays import wrap_bytes_in_record
+from fl_lowrank.flower.conversions import wrap_bytes_in_record
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
 from fl_lowrank.research import moments

@@ -60,6 +60,8 @@ _MOVED_INSIDE = {
 WITH_OLD_NAMES = {
     name: f"compat.{name}" for name in ("allocate", "consensus", "envelope")
 }
+#: Modules that have been split, and the modules that collect their names.
+_SPLIT = {"flower.arrays": "compat.arrays", "model.encoding": "compat.encoding"}
 #: Packages that are inside `fl_lowrank` in a wheel, and next to it in a clone.
 _SIBLINGS = ("clients", "compare", "strategies")
 
@@ -118,7 +120,7 @@ def _find_current_name(top: str, rest: str) -> str | None:
         return f"fl_lowrank.{top}.{rest}" if is_ours else None
     if top != "fl_lowrank":
         return None
-    if whole := WITH_OLD_NAMES.get(rest) or _RENAMED.get(rest):
+    if whole := WITH_OLD_NAMES.get(rest) or _RENAMED.get(rest) or _SPLIT.get(rest):
         return f"fl_lowrank.{whole}"
     for old, new in _MOVED_INSIDE.items():
         if f"{rest}.".startswith(f"{old}."):

@@ -13,7 +13,8 @@ import torch
 
 from ..downlink.delta import apply_delta
 from ..downlink.server import Downlink
-from ..flower.arrays import SentModel, build_array
+from ..flower.conversions import build_array
+from ..flower.sent_model import SentModel
 from ..model.codec import layout_of
 from ..model.exact_arrays import split_lossy_and_exact
 

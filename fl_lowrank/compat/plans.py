@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ..flower.arrays import Model
+from ..flower.model import Model
 from ..model.exact_arrays import split_lossy_and_exact
 from ..plan.findings import Finding, identify_arrays
 from ..plan.rules import Reason

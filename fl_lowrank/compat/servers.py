@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ..flower.arrays import Model, check_same_model, copy_to_tensors
+from ..flower.conversions import check_same_model, copy_to_tensors
+from ..flower.model import Model
 from ..model.exact_arrays import encode_exact
 from ..plan.rules import Mode, Reason
 from ..plan.uplink import UplinkSettings

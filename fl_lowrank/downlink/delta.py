@@ -12,7 +12,6 @@ from torch import Tensor
 
 from ..model.codec import Layout, ModelCodec
 from ..model.corrections import Corrections
-from ..model.encoding import iter_update, read_sizes
 from ..model.lazy import (
     Deferred,
     NumpyViews,
@@ -22,6 +21,7 @@ from ..model.lazy import (
     sources_of,
     spill,
 )
+from ..model.reading import iter_update, read_sizes
 from ..numerics.entries import allocate, working_dtype
 from ..protocol_versions import FIRST
 from ..rng import Rng

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from ..capabilities import Capabilities
-from ..flower.arrays import Model
+from ..flower.model import Model
 from ..model.codec import Layout, ModelCodec
 from ..plan.causes import Cause
 from ..plan.downlink import DownlinkPlanner

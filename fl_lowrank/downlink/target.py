@@ -14,7 +14,8 @@ import torch
 from numpy.typing import NDArray
 
 from ..capabilities import Capabilities
-from ..flower.arrays import Model, copy_to_tensors, view_as_tensor
+from ..flower.conversions import copy_to_tensors, view_as_tensor
+from ..flower.model import Model
 from ..model.exact_arrays import split_lossy_and_exact
 from ..plan.values import compute_squared_norm
 from ..protocol_versions import PLANS

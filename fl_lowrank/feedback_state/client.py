@@ -23,8 +23,9 @@ from ..compat.specs import strip_ahead_setting
 from ..errors import ProtocolError, WireError, log
 from ..feedback import Feedback, Tensors, named
 from ..model.codec import Layout, layout_of
-from ..model.encoding import Encoded, iter_update
 from ..model.lazy import from_sources, merge, select, sources_of, spill
+from ..model.reading import iter_update
+from ..model.writing import Encoded
 from ..wire.manifest import Manifest
 from ..wire.requests import Request, RequestId
 

@@ -14,7 +14,8 @@ from ..errors import WireError
 from ..plan.alignment import is_list
 from ..plan.relations import find_deltas, is_derived, sample_floats
 from ..wire.payloads import Layout
-from .arrays import Model, layout_of_views, record_of_views
+from .conversions import layout_of_views, record_of_views
+from .model import Model
 
 _Model = TypeVar("_Model", bound=Model)
 

@@ -9,7 +9,7 @@ from typing import SupportsBytes, TypeAlias
 from flwr.app import Array, ArrayRecord
 
 from ..model.lazy import TensorStore
-from .arrays import Model
+from .model import Model
 
 #: The dtype, shape and serialization type of an array, and its stored bytes.
 _StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, SupportsBytes]

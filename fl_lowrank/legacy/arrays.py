@@ -12,7 +12,7 @@ from numpy.lib import format as npy
 from numpy.typing import NDArray
 
 from ..errors import InputError, SettingError, WireError
-from ..flower.arrays import holds_numbers, views_of
+from ..flower.conversions import holds_numbers, views_of
 from ..flower.internals import NUMPY
 from ..flower.npy import parse_header
 from ..plan.facts import APPENDED, Patterns

@@ -23,7 +23,7 @@ from flwr.app import (
 )
 
 from ..errors import WireError
-from ..flower.arrays import views_of
+from ..flower.conversions import views_of
 from ..flower.internals import (
     NUMPY,
     ClientAppCallable,

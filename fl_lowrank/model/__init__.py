@@ -10,14 +10,16 @@ __all__ = ["SMALL", "Group", "Layout", "ModelCodec", "layout_of", "read_payloads
 
 if TYPE_CHECKING:
     from .codec import SMALL, Layout, ModelCodec, layout_of
-    from .encoding import Group, read_payloads
+    from .groups import Group
+    from .reading import read_payloads
 else:
     __getattr__ = import_on_use(
         __name__,
         locate_names(
             {
                 ".codec": "SMALL Layout ModelCodec layout_of",
-                ".encoding": "Group read_payloads",
+                ".groups": "Group",
+                ".reading": "read_payloads",
             }
         ),
     )

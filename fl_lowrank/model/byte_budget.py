@@ -10,7 +10,8 @@ from ..errors import InputError
 from ..protocol_versions import WATERFILL
 from ..types import Compressor
 from ..wire.framing import seal
-from .encoding import Encoded, Group, UpdateWriter, raise_for_invalid_tensor
+from .groups import Group
+from .writing import Encoded, UpdateWriter, raise_for_invalid_tensor
 
 #: The smallest informative encoding: one entry, rounded to a power of two.
 _ONE_ENTRY = Then(TopK(k=1), Natural())

@@ -6,7 +6,7 @@ tensors of a rule are concatenated into one vector if its compressor is elementw
 With `flat`, `waterfill` and `budget`, all tensors of a rule are encoded together.
 `waterfill` does so one shard at a time; see `RateControl`.
 
-See `encoding` for the byte format.
+See `group_table` for the byte format.
 """
 
 from __future__ import annotations
@@ -43,21 +43,18 @@ from ..runtime.mps import with_cpu_fallback
 from ..types import Compressor, Exact, Guarantee, Importance, State, weakest
 from ..wire.payloads import Layout, TensorLayout, layout_of, num_bytes
 from .byte_budget import encode_within_budget
-from .encoding import (
+from .groups import (
     ALL_ZERO,
-    Encoded,
     Group,
-    UpdateWriter,
     concatenated_layout,
-    read_payloads,
-    read_sizes,
-    read_update,
     regroup_special_tensors,
     split_groups_by_scale,
     split_independent_groups,
 )
+from .reading import read_payloads, read_sizes, read_update
 from .shards import exceeds_shard
 from .survey import survey_update
+from .writing import Encoded, UpdateWriter
 
 #: The patterns and compressors of the rules. A bare compressor has no patterns.
 Rules: TypeAlias = tuple[tuple[str, ...], tuple[Compressor, ...]]

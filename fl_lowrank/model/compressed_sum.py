@@ -29,9 +29,10 @@ from ..runtime.system import allocate_pages
 from ..types import Tensors
 from ..wire.framing import Buffer
 from ..wire.payloads import Layout, num_bytes
-from .encoding import concatenated_layout, split_update
+from .groups import concatenated_layout
 from .lazy import provide
 from .parts import Part, SplitUpdate, naming_tensor, prefix_error_with_tensor_name
+from .reading import split_update
 from .shards import (
     Progress,
     exceeds_shard,

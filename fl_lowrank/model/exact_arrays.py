@@ -23,8 +23,8 @@ from ..types import all_finite
 from ..wire.framing import DTYPES, Buffer
 from ..wire.payloads import Layout, TensorLayout
 from .codec import ModelCodec
-from .encoding import split_update
 from .parts import SplitUpdate
+from .reading import split_update
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 

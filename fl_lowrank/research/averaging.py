@@ -26,8 +26,8 @@ from ..errors import CompressionError, InputError, ProtocolError, SettingError
 from ..feedback import Tensors
 from ..model.codec import ModelCodec
 from ..model.compressed_sum import UpdateSum
-from ..model.encoding import split_update
 from ..model.feedback_setup import configure_feedback
+from ..model.reading import split_update
 from ..numerics.entries import working_dtype
 from ..parsing.patterns import check_rules
 from ..parsing.scheduled import parse_scheduled

@@ -21,7 +21,11 @@ from fl_lowrank.errors import (
     SettingError,
     require_kind,
 )
-from fl_lowrank.flower.arrays import check_initial, record_to_tensors, tensors_to_record
+from fl_lowrank.flower.conversions import (
+    check_initial,
+    record_to_tensors,
+    tensors_to_record,
+)
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.parsing import values

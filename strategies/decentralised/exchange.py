@@ -19,7 +19,7 @@ from flwr.app import (
 from flwr.serverapp import Grid
 
 from fl_lowrank.errors import CompressionError, ProtocolError, WireError
-from fl_lowrank.flower.arrays import wrap_bytes_in_record
+from fl_lowrank.flower.conversions import wrap_bytes_in_record
 from fl_lowrank.flower.internals import log
 from fl_lowrank.research.consensus import CONSENSUS_KEY, Relay
 from fl_lowrank.wire.payloads import num_bytes

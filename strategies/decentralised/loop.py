@@ -10,7 +10,7 @@ from logging import INFO
 from flwr.app import ConfigRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Result, Strategy
 
-from fl_lowrank.flower.arrays import tensors_to_record
+from fl_lowrank.flower.conversions import tensors_to_record
 from fl_lowrank.flower.internals import log
 
 from ..checkpoint.progress import TrainingProgress

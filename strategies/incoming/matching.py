@@ -14,8 +14,8 @@ from typing import TypeAlias
 from flwr.app import Error, Message, MessageType, Metadata, RecordDict
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.flower.arrays import SentModel
 from fl_lowrank.flower.internals import ErrorCode, log, make_message
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.types import Tensors

@@ -16,9 +16,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fl_lowrank.feedback_state.server import SLICE
-from fl_lowrank.flower.arrays import ReplyLayout, SentModel, build_array, copy_array
+from fl_lowrank.flower.conversions import build_array, copy_array
 from fl_lowrank.flower.lazy_record import create_lazy_record
 from fl_lowrank.flower.opaque import unwrap_opaque
+from fl_lowrank.flower.sent_model import ReplyLayout, SentModel
 from fl_lowrank.model.corrections import Correction, zero_entries
 from fl_lowrank.model.ranges import Range
 from fl_lowrank.plan.values import is_opaque

@@ -19,15 +19,17 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.server import StagedUpdate
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
-from fl_lowrank.flower.arrays import ReplyLayout, SentModel, check_readable
+from fl_lowrank.flower.conversions import check_readable
 from fl_lowrank.flower.lazy_record import build_unread_arrays
+from fl_lowrank.flower.sent_model import ReplyLayout, SentModel
 from fl_lowrank.flower.slices import cut_model
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.corrections import Corrections
-from fl_lowrank.model.encoding import ALL_ZERO, split_update
 from fl_lowrank.model.exact_arrays import iter_exact, split_exact
+from fl_lowrank.model.groups import ALL_ZERO
 from fl_lowrank.model.lazy import NumpyViews, spill
 from fl_lowrank.model.parts import SplitUpdate
+from fl_lowrank.model.reading import split_update
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, divide_group_sizes, explain_precision
 from fl_lowrank.plan.rules import CHEAP_REASONS, Mode, Reason

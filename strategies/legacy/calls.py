@@ -26,8 +26,9 @@ from flwr.app import (
 from flwr.common import Code, Parameters, Status
 
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
-from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
+from fl_lowrank.flower.conversions import wrap_bytes_in_record
 from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
+from fl_lowrank.flower.model import Model
 from fl_lowrank.legacy import wire
 from fl_lowrank.legacy.arrays import (
     ModelNamer,

@@ -17,13 +17,13 @@ from numpy.typing import NDArray
 
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
-from fl_lowrank.flower.arrays import as_real
+from fl_lowrank.flower.conversions import as_real
 from fl_lowrank.flower.internals import NUMPY
 from fl_lowrank.flower.npy import read_array
 from fl_lowrank.legacy import wire
 from fl_lowrank.plan.costs import ArrayCost
 
-from ..aggregation.inbox import Inbox
+from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import NO_REQUEST, PendingRequest, is_compressed
 from ..incoming.replies import ParsedReply, ReceivedReply
 
@@ -39,7 +39,7 @@ class Exchange(NamedTuple):
 
 
 @dataclass
-class LegacyInbox(Inbox):
+class LegacyInbox(LoopInbox):
     """Checks the results of successful calls, compressed or not.
 
     Attributes

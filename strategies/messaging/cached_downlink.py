@@ -19,7 +19,8 @@ from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.downlink.target import Target
-from fl_lowrank.flower.arrays import Model, wrap_bytes_in_record
+from fl_lowrank.flower.conversions import wrap_bytes_in_record
+from fl_lowrank.flower.model import Model
 from fl_lowrank.model.exact_arrays import encode_exact
 from fl_lowrank.protocol_versions import FIRST
 from fl_lowrank.wire.manifest import Manifest

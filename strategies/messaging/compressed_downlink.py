@@ -12,7 +12,8 @@ from fl_lowrank.downlink.client_record import ClientRecord
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.proof import Proof
 from fl_lowrank.downlink.server import Downlink
-from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.flower.model import Model
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.plan.causes import Cause

@@ -18,7 +18,7 @@ from typing import Any
 
 from flwr.app import ArrayRecord, Message, Metadata
 
-from fl_lowrank.flower.arrays import SentModel
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.flower.stored_arrays import store_arrays
 
 from .. import overrides

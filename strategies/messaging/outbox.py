@@ -13,8 +13,9 @@ from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank import protocol_versions
 from fl_lowrank.defaults import selects_default_downlink
-from fl_lowrank.flower.arrays import Model, SentModel
 from fl_lowrank.flower.internals import log, make_message
+from fl_lowrank.flower.model import Model
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason

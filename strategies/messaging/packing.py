@@ -15,8 +15,8 @@ from fl_lowrank.downlink.reference_model import split_link
 from fl_lowrank.downlink.routes import Route
 from fl_lowrank.downlink.store import ZEROS
 from fl_lowrank.downlink.target import Target
-from fl_lowrank.flower.arrays import tensors_to_record, wrap_bytes_in_record
 from fl_lowrank.flower.coalescing import unique_array_data
+from fl_lowrank.flower.conversions import tensors_to_record, wrap_bytes_in_record
 from fl_lowrank.model.codec import read_sizes
 from fl_lowrank.model.exact_arrays import encode_exact
 from fl_lowrank.model.lazy import merge, select

@@ -10,7 +10,8 @@ from flwr.app import ArrayRecord, Message, RecordDict
 from fl_lowrank.downlink.client_record import ClientRecord
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.downlink.proof import Proof
-from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.flower.model import Model
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.parsing.scheduled import Scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed

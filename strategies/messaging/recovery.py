@@ -19,8 +19,8 @@ import torch
 from flwr.app import ArrayRecord, Message
 
 from fl_lowrank.feedback import Feedback
-from fl_lowrank.flower.arrays import Model
 from fl_lowrank.flower.internals import ErrorCode, log
+from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.stored_arrays import store_arrays
 from fl_lowrank.model.shards import exceeds_shard
 from fl_lowrank.plan.causes import Cause

@@ -14,8 +14,9 @@ from flwr.app import ArrayRecord, Message
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
-from fl_lowrank.flower.arrays import Model, record_of_views
+from fl_lowrank.flower.conversions import record_of_views
 from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.model import Model
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason

@@ -8,7 +8,7 @@ from typing import Any
 
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.feedback_state.absence import AbsenceCounts
-from fl_lowrank.flower.arrays import Model
+from fl_lowrank.flower.model import Model
 from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.plan.rules import Reason
 

@@ -14,7 +14,7 @@ from fl_lowrank.compat.presets import upgrade_uplink
 from fl_lowrank.compressors.combinators.then import walk_compressors
 from fl_lowrank.defaults import AUTO, PRESETS, Preset
 from fl_lowrank.feedback import ByName, Feedback
-from fl_lowrank.flower.arrays import layout_of_views, views_of
+from fl_lowrank.flower.conversions import layout_of_views, views_of
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.exact_arrays import is_exact, split_lossy_and_exact
 from fl_lowrank.model.feedback_setup import configure_feedback

@@ -7,7 +7,7 @@ precise defaults.
 
 from __future__ import annotations
 
-from fl_lowrank.flower.arrays import Model
+from fl_lowrank.flower.model import Model
 from fl_lowrank.plan.relations import find_companions
 
 from ..incoming.replies import ParsedReply

@@ -13,7 +13,7 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ..aggregation.inbox import Inbox
+from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import purpose_of
 from ..ledger import Direction
 from ..messaging.outbox import Outbox
@@ -73,7 +73,7 @@ class ClientSelectionGrid(ForwardingGrid):
         )
         replies = super().send_and_receive(outgoing, timeout=timeout)
         ids = {m.metadata.message_id for m in ours}
-        return Inbox(run_state).decompress_replies(replies, ids, self._round)
+        return LoopInbox(run_state).decompress_replies(replies, ids, self._round)
 
     def _count(
         self, messages: Iterable[Message], direction: Direction

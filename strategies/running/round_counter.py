@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from flwr.app import ArrayRecord, Message
 
-from fl_lowrank.flower.arrays import is_same
+from fl_lowrank.flower.conversions import is_same
 
 
 @dataclass

@@ -23,8 +23,9 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import Feedback, named
 from fl_lowrank.feedback_state.create import create_server_state
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
-from fl_lowrank.flower.arrays import Model, layout_of_views, views_of
+from fl_lowrank.flower.conversions import layout_of_views, views_of
 from fl_lowrank.flower.internals import is_deployed, log
+from fl_lowrank.flower.model import Model
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
@@ -33,7 +34,7 @@ from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.runtime.simulated_state import get_run_cache, remove_with
 
 from .. import overrides
-from ..aggregation.inbox import Inbox
+from ..aggregation.loop_inbox import LoopInbox
 from ..checkpoint.files import (
     describe_layout,
     read_for_resume,
@@ -497,7 +498,7 @@ class Run:
         replies: Iterable[Message],
         given_up: Collection[str],
         round_: int,
-        inbox: Inbox | None = None,
+        inbox: LoopInbox | None = None,
     ) -> list[Message]:
         """Return the replies with full models, and an error for each rejected one.
 
@@ -506,7 +507,7 @@ class Run:
         """
         run_state = self.state
         replies = list(replies)
-        inbox = inbox or Inbox(run_state)
+        inbox = inbox or LoopInbox(run_state)
         if self.compresses:
             return inbox.decompress_replies(replies, given_up, round_)
         # Without requests, the replies' bytes are only counted.

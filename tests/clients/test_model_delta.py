@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 
 from fl_lowrank.clients.model_delta import compute_update
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import Model, record_of_views
+from fl_lowrank.flower.conversions import record_of_views
+from fl_lowrank.flower.model import Model
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.findings import Finding
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason

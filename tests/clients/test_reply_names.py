@@ -10,7 +10,8 @@ import pytest
 
 from fl_lowrank.clients.model_delta import compute_update
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import Model, record_of_views
+from fl_lowrank.flower.conversions import record_of_views
+from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.slices import find_slices
 from fl_lowrank.legacy.arrays import name_statistics
 from fl_lowrank.plan import relations

@@ -11,7 +11,8 @@ from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.precision import Requirements
 from fl_lowrank.downlink.server import Downlink
-from fl_lowrank.flower.arrays import Model, record_of_views, record_to_tensors
+from fl_lowrank.flower.conversions import record_of_views, record_to_tensors
+from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.protocol_versions import NEWEST

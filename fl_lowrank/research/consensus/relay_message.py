@@ -18,7 +18,7 @@ from torch import Tensor
 from ...codecs.numbers import write_varint
 from ...errors import WireError
 from ...model.codec import ModelCodec
-from ...model.encoding import MAX_TENSORS
+from ...model.group_table import MAX_TENSORS
 from ...rng import Rng
 from ...wire.framing import DTYPES, Reader, dtype_code, open_sealed, seal
 from ...wire.payloads import MAX_DIMENSIONS, MAX_ENTRIES, Layout, TensorLayout

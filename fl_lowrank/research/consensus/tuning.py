@@ -15,7 +15,7 @@ import torch
 from ...compressors import decoders
 from ...errors import SettingError
 from ...model.codec import ModelCodec
-from ...model.encoding import Group
+from ...model.groups import Group
 from ...rng import Rng
 from ...types import Contractive, Guarantee, Shape
 from ...wire.payloads import Layout

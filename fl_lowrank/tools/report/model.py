@@ -13,8 +13,8 @@ from torch import Tensor
 from ...compressors import decoders
 from ...errors import InputError
 from ...model.codec import ModelCodec, layout_of
-from ...model.encoding import ALL_ZERO
 from ...model.exact_arrays import as_payload, split_lossy_and_exact
+from ...model.groups import ALL_ZERO
 from ...plan.facts import OTHER_STATISTICS
 from ...rng import Rng, stream
 from ...types import Compressor

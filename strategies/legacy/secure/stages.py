@@ -19,8 +19,8 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.common import FitRes, Parameters
 
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.flower.arrays import views_of
 from fl_lowrank.flower.coalescing import estimate_socket_bytes
+from fl_lowrank.flower.conversions import views_of
 from fl_lowrank.flower.internals import log
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from fl_lowrank.errors import WireError
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
-from fl_lowrank.flower.arrays import record_of_views
+from fl_lowrank.flower.conversions import record_of_views
 from fl_lowrank.flower.internals import log
 from fl_lowrank.legacy.masked import (
     OMITTED_BITS_KEY,

@@ -128,3 +128,11 @@ def test_released_command_runs():
 )
 def test_class_in_an_earlier_pickle_is_found(module, old, current):
     assert pickle.loads(f"cfl_lowrank.{module}\n{old}\n.".encode()).__name__ == current
+
+
+def test_a_split_module_keeps_its_names_for_programs_and_pickles():
+    from fl_lowrank.flower.sent_model import SentModel
+    from fl_lowrank.model import encoding, reading
+
+    assert encoding.read_update is reading.read_update
+    assert pickle.loads(b"cfl_lowrank.flower.arrays\nSentModel\n.") is SentModel

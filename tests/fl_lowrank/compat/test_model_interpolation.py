@@ -9,7 +9,8 @@ from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.downlink.precision import Requirements
 from fl_lowrank.downlink.server import Downlink
-from fl_lowrank.flower.arrays import Model, SentModel
+from fl_lowrank.flower.model import Model
+from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
 

@@ -18,8 +18,8 @@ from fl_lowrank.downlink.reference_model import (
 from fl_lowrank.downlink.store import Reference, ReferenceStore
 from fl_lowrank.errors import ProtocolError, WireError
 from fl_lowrank.model.codec import Layout, ModelCodec, layout_of
-from fl_lowrank.model.encoding import iter_update
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
+from fl_lowrank.model.reading import iter_update
 from fl_lowrank.rng import stream
 
 CODECS = [

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fl_lowrank.clients.model_delta import weighted_update
 from fl_lowrank.errors import InputError
-from fl_lowrank.flower.arrays import (
+from fl_lowrank.flower.conversions import (
     check_readable,
     layout_of_views,
     record_of_views,

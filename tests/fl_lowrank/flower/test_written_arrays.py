@@ -7,7 +7,7 @@ import pytest
 import torch
 from flwr.app import Array, ArrayRecord
 
-from fl_lowrank.flower.arrays import (
+from fl_lowrank.flower.conversions import (
     build_array,
     layout_of_views,
     match_order_and_dtypes,

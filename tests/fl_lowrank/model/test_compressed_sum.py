@@ -13,7 +13,8 @@ from fl_lowrank.compressors.sketch import payload as sketch_parts
 from fl_lowrank.errors import CompressionError, SketchError, WireError
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
-from fl_lowrank.model.encoding import read_payloads, split_update, write_group_table
+from fl_lowrank.model.group_table import write_group_table
+from fl_lowrank.model.reading import read_payloads, split_update
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import pack_body

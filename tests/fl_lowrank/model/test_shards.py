@@ -27,11 +27,12 @@ from fl_lowrank.flower.serialization import Packed, pack, unpack
 from fl_lowrank.model import shards as sharding
 from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.model.encoding import UpdateWriter, iter_update, split_update
 from fl_lowrank.model.lazy import LazyTensors, provide, spill
 from fl_lowrank.model.parts import Part
+from fl_lowrank.model.reading import iter_update, split_update
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
 from fl_lowrank.model.step_controller import sizes_relative_to_target
+from fl_lowrank.model.writing import UpdateWriter
 from fl_lowrank.protocol_versions import TIED
 from fl_lowrank.rng import Rng
 from fl_lowrank.runtime import blocks

@@ -10,8 +10,9 @@ import torch
 import fl_lowrank as fll
 from fl_lowrank.compressors import F16, Waterfill
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.model.encoding import Distortion, split_update
+from fl_lowrank.model.reading import split_update
 from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
+from fl_lowrank.model.writing import Distortion
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import pack
 from fl_lowrank.wire.requests import TRAIN, Request

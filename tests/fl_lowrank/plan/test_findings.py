@@ -8,8 +8,8 @@ import numpy as np
 import torch
 
 from fl_lowrank.compat.plans import convert_findings
-from fl_lowrank.flower.arrays import Model as Records
-from fl_lowrank.flower.arrays import record_of_views
+from fl_lowrank.flower.conversions import record_of_views
+from fl_lowrank.flower.model import Model as Records
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.findings import (
     Finding,

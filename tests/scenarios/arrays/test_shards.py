@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedTrimmedAvg, S
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.clients.storage import file_slot
-from fl_lowrank.flower.arrays import build_array
+from fl_lowrank.flower.conversions import build_array
 from fl_lowrank.model.lazy import LazyTensors
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.rng import Rng

@@ -8,7 +8,7 @@ import torch
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import WireError
-from fl_lowrank.flower.arrays import Model
+from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.slices import cut_model, find_slices
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.payloads import TensorLayout

@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.errors import CompressionError, SettingError
-from fl_lowrank.flower.arrays import wrap_bytes_in_record
+from fl_lowrank.flower.conversions import wrap_bytes_in_record
 from fl_lowrank.model.corrections import Correction, pack_corrections
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.strategies import Compressed

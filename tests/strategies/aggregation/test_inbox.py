@@ -24,7 +24,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank import ModelCodec, rng
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.flower.arrays import layout_of_views, views_of
+from fl_lowrank.flower.conversions import layout_of_views, views_of
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid

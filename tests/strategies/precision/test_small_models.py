@@ -11,7 +11,7 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg
 
-from fl_lowrank.flower.arrays import Model
+from fl_lowrank.flower.model import Model
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.messaging.requests import RequestBuilder
 from fl_lowrank.strategies.messaging.run_state import RunState

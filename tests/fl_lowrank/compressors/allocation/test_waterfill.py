@@ -16,7 +16,7 @@ from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.model.encoding import split_update
+from fl_lowrank.model.reading import split_update
 from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.numerics.entries import true_indices
 from fl_lowrank.tools import checks

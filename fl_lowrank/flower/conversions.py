@@ -1,4 +1,4 @@
-"""Reads Flower's arrays without copying, names them across records, and writes them.
+"""Reads Flower's arrays without copying, converts them, and writes them.
 
 A complex array is read as a real array with an additional last dimension of size two.
 An array that holds no numbers is read as bytes; see `opaque`.
@@ -8,15 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from copy import copy
-from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
-from hashlib import sha256
+from functools import lru_cache
 from io import BytesIO
 from itertools import chain
-from math import prod, sqrt
+from math import prod
 from tokenize import TokenError
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,159 +25,24 @@ from torch import Tensor
 
 from ..errors import InputError, ProtocolError, SettingError, WireError
 from ..model.codec import Layout
-from ..model.exact_arrays import split_lossy_and_exact
 from ..model.lazy import provide
-from ..plan.facts import NameFacts, Patterns, matches
-from ..plan.findings import identify_arrays
-from ..plan.rules import ArrayPlan, Mode, Reason, plan_by_name
-from ..plan.values import compute_squared_norm, is_opaque
+from ..plan.values import is_opaque
 from ..sampling import Arrays
 from ..types import Tensors
-from ..wire.framing import crc32
-from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout
-from ..wire.requests import REQUEST_KEY, STYPE, Reply
-from .coalescing import find_tied_arrays
+from ..wire.requests import REQUEST_KEY, STYPE
 from .internals import NUMPY
 from .npy import parse_header
 from .opaque import unwrap_opaque, wrap_opaque
 
 #: Number of cached ``.npy`` headers; every message of a run repeats the same ones.
 _CACHE_SIZE = 4096
-#: A reply may add this many times the model's entries or its own bytes, or `_MAX_NEW`
-#: if that is more.
-_MAX_NEW_FACTOR = 8
-_MAX_NEW = 1 << 20
 _NPY_MAGIC = npy.magic(1, 0)
 #: Number of entries that are converted at a time.
 _PIECE = 1 << 16
-#: An array with a larger squared norm is a mask, such as one of ``finfo.min``.
-_MASK_SQUARE = 1e36
 
 
-class Model:
-    """A snapshot of all arrays of a message, under names that both ends agree on.
-
-    Attributes
-    ----------
-    records : tuple of Record
-        The message's ArrayRecords. Arrays of the first record keep their names; the
-        others are named ``record/name``.
-    arrays : dict
-        Arrays by these names.
-
-    Parameters
-    ----------
-    records : Mapping
-        ArrayRecords of the message.
-    request_model : Model, optional
-        If the message is a reply, the model of its request, whose prefixes are reused.
-    """
-
-    def __init__(
-        self,
-        records: Mapping[str, Mapping[str, Array]],
-        request_model: Model | None = None,
-    ) -> None:
-        known = (
-            {}
-            if request_model is None
-            else {r.key: r.prefix for r in request_model.records}
-        )
-        first = None if known else next(iter(records), None)
-        is_one = len(records) == 1 and len(known) <= 1
-        self.records: tuple[Record, ...] = tuple(
-            Record(
-                key,
-                tuple(record),
-                "" if is_one else known.get(key, "" if key == first else f"{key}/"),
-            )
-            for key, record in records.items()
-        )
-        # Shallow copies: the app may assign to `Array.data` before the views are read.
-        self.arrays: dict[str, Array] = {
-            record.prefix + name: copy_array(array)
-            for record in self.records
-            for name, array in records[record.key].items()
-        }
-
-    @cached_property
-    def views(self) -> dict[str, NDArray[Any]]:
-        """Read-only NumPy views of the arrays' bytes."""
-        return {name: _read_array(array) for name, array in self.arrays.items()}
-
-    def replace_values(self, name: str, array: Array) -> None:
-        """Replace an array by one of the same shape and dtype, freeing the old one."""
-        self.arrays[name] = copy_array(array)
-        self.views[name] = _read_array(array)
-
-    def with_arrays(self, arrays: Mapping[str, Array]) -> Self:
-        """Return a copy in which some arrays are replaced by ones of any shape."""
-        other = copy(self)
-        other.arrays = {**self.arrays, **arrays}
-        for name in vars(self):
-            if isinstance(getattr(type(self), name, None), cached_property):
-                delattr(other, name)
-        return other
-
-    def without_arrays(self) -> Self:
-        """Return a copy that holds no data, until `with_arrays` puts them back."""
-        other = self.with_arrays({})
-        other.arrays = {}
-        return other
-
-    def build_records(self) -> dict[str, ArrayRecord]:
-        """Return the ArrayRecords of the message, as they were at the snapshot."""
-        return {
-            r.key: ArrayRecord({name: self.arrays[r.prefix + name] for name in r.names})
-            for r in self.records
-        }
-
-    @cached_property
-    def has_opaque_arrays(self) -> bool:
-        """Whether an array holds text, or bytes in the app's own serialization."""
-        return any(map(is_opaque, self.views.values()))
-
-    def list_complex(self) -> frozenset[str]:
-        """Return the arrays whose views hold pairs of real values."""
-        return frozenset(name for name, x in self.arrays.items() if is_complex(x))
-
-    @cached_property
-    def identities(self) -> dict[str, int]:
-        """See `identify_arrays`."""
-        return identify_arrays(self.views)
-
-    @cached_property
-    def layout(self) -> dict[str, TensorLayout]:
-        """Shapes and dtypes of all arrays."""
-        return layout_of_views(self.views)
-
-    @cached_property
-    def digest(self) -> str:
-        """Identifies the arrays' names and bytes, whatever their order."""
-        checksums = sorted((name, crc32(x.data)) for name, x in self.arrays.items())
-        return sha256(repr(checksums).encode()).hexdigest()
-
-    @cached_property
-    def norm(self) -> float:
-        """Euclidean norm of the floating-point arrays, except masks of huge values."""
-        floats = (x for x in self.views.values() if x.dtype.kind == "f")
-        squares = (compute_squared_norm([x]) for x in floats)
-        return sqrt(sum(square for square in squares if square < _MASK_SQUARE))
-
-    @cached_property
-    def sizes(self) -> dict[str, int]:
-        """Uncompressed size of each array; Flower sends equal arrays only once."""
-        tied = find_tied_arrays(self.arrays)
-        return {n: 0 if n in tied else _size_of(a) for n, a in self.arrays.items()}
-
-    @cached_property
-    def num_bytes(self) -> int:
-        """Uncompressed size of all arrays."""
-        return sum(self.sizes.values())
-
-
-def _size_of(array: Array) -> int:
+def count_data_bytes(array: Array) -> int:
     """Return the size of an array's data, without the header of the ``.npy`` format."""
     data = array.data
     if array.stype != NUMPY or not data.startswith(_NPY_MAGIC):
@@ -187,7 +50,7 @@ def _size_of(array: Array) -> int:
     return max(len(data) - 10 - int.from_bytes(data[8:10], "little"), 0)
 
 
-def _read_array(array: Array) -> NDArray[Any]:
+def read_view(array: Array) -> NDArray[Any]:
     """Return a view of an array's numbers, or its wrapped bytes if it holds none."""
     view = _parse_npy(array) if array.stype == NUMPY else None
     if view is None:
@@ -236,156 +99,6 @@ def check_readable(sent: Arrays, returned: Arrays) -> None:
             raise InputError(msg)
 
 
-@dataclass(frozen=True)
-class ReplyLayout:
-    """The layout of a reply, split into compressed and exact arrays.
-
-    Attributes
-    ----------
-    manifest : Manifest
-        The reply's manifest.
-    records : tuple of Record
-        Records of the reply.
-    layout : Mapping
-        Layouts of all arrays.
-    lossy, exact : Mapping
-        Layouts of the compressed arrays, and of the exact arrays that the reply
-        contains.
-    plans : Mapping
-        The plans of all arrays.
-    """
-
-    manifest: Manifest
-    records: tuple[Record, ...]
-    layout: Layout
-    lossy: Layout
-    exact: Layout
-    plans: Mapping[str, ArrayPlan]
-
-    def dtype_and_shape(self, name: str) -> tuple[str, tuple[int, ...]]:
-        """Return the dtype and shape of an array that is new or has changed them."""
-        dtype, shape = self.layout[name].dtype, self.layout[name].shape
-        kind = torch.empty(0, dtype=dtype).numpy().dtype
-        if name in self.manifest.complex and shape[-1:] == (2,) and kind.kind == "f":
-            kind, shape = np.result_type(kind, np.complex64), shape[:-1]
-        return str(kind), tuple(shape)
-
-    def describe_difference(self, most: ReplyLayout) -> str | None:
-        """Describe how the arrays differ from those of most replies, or return None."""
-        own, usual = (
-            {record.key + "/" + name for record in p.records for name in record.names}
-            for p in (self, most)
-        )
-        more = ", ".join(sorted(own - usual)[:3]) or "none"
-        missing = ", ".join(sorted(usual - own)[:3]) or "none"
-        if own == usual:
-            odd = next(
-                (n for n, t in self.layout.items() if most.layout.get(n, t) != t), None
-            )
-            if not odd:
-                return None
-            return (
-                f"its array {odd!r} is {self.layout[odd]}, but in most replies it is "
-                f"{most.layout[odd]}; return the same names, shapes and dtypes"
-            )
-        return (
-            f"its arrays differ from those of most replies (extra: {more}; missing: "
-            f"{missing}); return the same names from all clients"
-        )
-
-
-class SentModel(Model):
-    """The model that was sent to clients, with the array patterns of the request.
-
-    Parameters
-    ----------
-    records : Mapping
-        ArrayRecords of the request.
-    patterns : Patterns, optional
-        The settings that select arrays by name.
-    """
-
-    def __init__(
-        self, records: Mapping[str, ArrayRecord], patterns: Patterns | None = None
-    ) -> None:
-        super().__init__(records)
-        self._patterns = patterns = patterns or Patterns()
-        self.personal = {n for n in self.arrays if matches(n, patterns.personal)}
-
-    def reply_layout(self, reply: Reply, key: str = "") -> ReplyLayout:
-        """Work out a reply's layout from its manifest; ``key`` names its first record.
-
-        Raises
-        ------
-        WireError
-            If the manifest does not match the model that was sent.
-        """
-        manifest = reply.manifest
-        layout = manifest.layout(self.layout)
-        new = sum(t.numel for t in manifest.new.values())
-        size = max(sum(t.numel for t in self.layout.values()), len(reply.exact))
-        most = max(_MAX_NEW_FACTOR * size, _MAX_NEW)
-        if new > most:
-            msg = (
-                f"reply: expected new arrays with at most {most} entries, found {new}; "
-                "include large arrays in the model that the server sends"
-            )
-            raise WireError(msg)
-        records = manifest.records or self.records
-        if not records:
-            msg = "reply: it lists no records, and its request had none"
-            raise WireError(msg)
-        if not manifest.records and key:
-            records = (replace(self.records[0], key=key), *self.records[1:])
-        lossy, _ = split_lossy_and_exact(layout, self._patterns.exact, manifest.ruled)
-        plans = {n: self._plan_of(n, t, manifest) for n, t in layout.items()}
-        lossy = {n: t for n, t in lossy.items() if plans[n].mode is not Mode.EXACT}
-        exact = {n: t for n, t in layout.items() if n not in lossy}
-        unchanged = manifest.unchanged
-        other_form = manifest.new.keys() & self.layout
-        strange = (unchanged | manifest.bits) - exact.keys()
-        strange |= unchanged - self.layout.keys()
-        strange |= other_form & (unchanged | lossy.keys())
-        listed = {r.prefix + name for r in manifest.records for name in r.names}
-        strange |= manifest.renamed.keys() - listed
-        strange |= manifest.complex - manifest.new.keys()
-        if strange:
-            msg = (
-                f"reply: its manifest does not match the model in {sorted(strange)[:3]}"
-            )
-            raise WireError(msg)
-        exact = {n: t for n, t in exact.items() if n not in unchanged}
-        return ReplyLayout(manifest, records, layout, lossy, exact, plans)
-
-    def find_replaced_arrays(self, parts: ReplyLayout) -> dict[str, NDArray[Any]]:
-        """Return the sent array that each array of a reply stands for, by flat name.
-
-        That is the array that it derives from, or else the one whose name the strategy
-        sees it under.
-        """
-        prefixes, replaced = {r.key: r.prefix for r in self.records}, {}
-        for record in parts.records:
-            prefix = prefixes.get(record.key, record.prefix)
-            for name in record.names:
-                flat = parts.manifest.flat_name(record, name)
-                seen = (
-                    name if len(parts.records) == len(prefixes) == 1 else prefix + name
-                )
-                if (x := self.views.get(flat, self.views.get(seen))) is not None:
-                    replaced[flat] = x
-        return replaced
-
-    def _plan_of(
-        self, name: str, layout: TensorLayout, manifest: Manifest
-    ) -> ArrayPlan:
-        if name in manifest.plans:
-            return manifest.plans[name]
-        if name in manifest.ruled:
-            return ArrayPlan(Mode.COMPRESSED, Reason.NAMED, name)
-        is_float = layout.dtype.is_floating_point
-        return plan_by_name(NameFacts(name, is_float, self._patterns))
-
-
 def copy_array(array: Array) -> Array:
     """Return an Array that shares its bytes with another.
 
@@ -405,8 +118,8 @@ def snapshot(arrays: Mapping[str, Array]) -> ArrayRecord:
 
 
 def views_of(arrays: Mapping[str, Array]) -> dict[str, NDArray[Any]]:
-    """Return read-only views of one record's arrays; see `Model.views`."""
-    return Model({"": arrays}).views
+    """Return read-only views of one record's arrays."""
+    return {name: read_view(array) for name, array in arrays.items()}
 
 
 def layout_of_views(views: Mapping[str, NDArray[Any]]) -> dict[str, TensorLayout]:

@@ -85,7 +85,11 @@ def test_an_ordinary_module_trains_and_repeats(optimizer):
     ],
 )
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
-def test_an_ordinary_module_learns_in_a_federation(changes, device, tmp_path):
+def test_an_ordinary_module_learns_in_a_federation(
+    changes, device, tmp_path, monkeypatch
+):
+    # The report names the GPU, but a simulated one has no name.
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda index: "GPU")
     task = {"model": ORDINARY, "train_samples": 300, "num_rounds": 3, "device": device}
     train_over_loopback(2, Settings(**task, **changes, out=str(tmp_path)))
     _, *rounds = RunFolder(tmp_path).read_rounds()

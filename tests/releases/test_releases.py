@@ -244,7 +244,10 @@ def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
     strategy.seed = 0
     small_runs.train(strategy)
     assert strategy.ledger.round(2)["num_replies"] == 4
-    assert strategy._current_run.outlasts_missing_nodes()
+    # Before release 0.14, a written 600 counted as the default, which sets no limit.
+    commits = list(RELEASES)
+    is_unset = commits.index(old.commit) < commits.index("0cb79b0")
+    assert strategy._current_run.outlasts_missing_nodes() == is_unset
 
     inner = legacy_runs.fedavg(fit_metrics_aggregation_fn=dict, fraction_evaluate=0.0)
     strategy = pickle.loads(old.pickle_strategy(inner, personal=-1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from statistics import fmean
 
 from . import (
@@ -21,6 +22,10 @@ from . import (
 )
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .results import TIMES, Results, Settings, format_table
+
+_HEADER = "Federation", "Total ratio", "Quality against plain Flower"
+#: The README's rows: four common cases, and the two with the worst losses.
+_HIGHLIGHTS = "sites", "fine-tuning", "fleet", "short run", "sensitive", "float32"
 
 
 def _link(title: str, section: str, folder: str = "docs/") -> str:
@@ -42,14 +47,13 @@ def _format_points(gaps_by_task: Sequence[Sequence[float]]) -> str:
     return f"{_format_range([fmean(gaps) for gaps in gaps_by_task], '+.2f')} points"
 
 
-def _describe_large_models(runs: Results) -> list[str]:
+def _describe_large_models(runs: Results, title: str) -> list[str]:
     tasks = large_training.NETWORKS
     gaps = [
         large_training.list_gaps(runs, x, DEFAULT_LINKS, PLAIN_LINKS) for x in tasks
     ]
     return _format_row(
-        _link("A few sites", "training-large-models")
-        + ": networks of 1 to 5 million weights",
+        title,
         [large_training.compute_total_ratio(runs, task) for task in tasks],
         _format_points(gaps),
     )
@@ -80,10 +84,10 @@ def _describe_default(runs: Results, title: str, tasks: Collection[str]) -> list
     )
 
 
-def _describe_short_runs(runs: Results) -> list[str]:
+def _describe_short_runs(runs: Results, title: str) -> list[str]:
     tasks = short_runs.TASKS
     return _format_row(
-        _link("A short run", "short-runs") + ": small models, 5 rounds",
+        title,
         [short_runs.compute_ratio(runs, task, DEFAULT_LINKS) for task in tasks],
         _format_points([short_runs.list_gaps(runs, x, DEFAULT_LINKS) for x in tasks]),
     )
@@ -101,58 +105,94 @@ def _describe_sensitive(runs: Results, title: str, method: str) -> list[str]:
     )
 
 
-def _describe_secure(runs: Results) -> list[str]:
+def _describe_secure(runs: Results, title: str) -> list[str]:
     return _format_row(
-        "[Secure aggregation](docs/privacy.md#measurements), against plain SecAgg+",
+        title,
         [secure.compute_ratio(runs, task, "up", "down") for task in secure.TASKS],
         _format_points([secure.list_gaps(runs, task) for task in secure.TASKS]),
     )
 
 
+def _build_rows(results: Mapping[str, Results], folder: str) -> dict[str, list[str]]:
+    """Return a row for each kind of federation, with links to pages in ``folder``."""
+    link = partial(_link, folder=folder)
+    return {
+        "sites": _describe_large_models(
+            results["large-training"],
+            link("A few sites", "training-large-models")
+            + ": networks of 1 to 5 million weights",
+        ),
+        "embedding": _describe_embedding(results["large-training"]),
+        "fine-tuning": _describe_fine_tuning(
+            results["pretrained"],
+            link("Fine-tuning", "pretrained-models") + ": 22 million weights, 4 rounds",
+            fine_tuning.DOWNLOADING,
+        ),
+        "initial arrays": _describe_fine_tuning(
+            results["pretrained"],
+            "The same, with `initial_arrays`",
+            fine_tuning.LOADING,
+        ),
+        "fleet": _describe_default(
+            results["cross-device"],
+            link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients",
+            cross_device.MAIN_TASKS,
+        ),
+        "short run": _describe_short_runs(
+            results["short-runs"],
+            link("A short run", "short-runs") + ": small models, 5 rounds",
+        ),
+        "sensitive": _describe_sensitive(
+            results["precise"], link("Sensitive apps", "the-precise-preset"), "default"
+        ),
+        "precise": _describe_sensitive(
+            results["precise"], 'The same, with `preset="precise"`', "precise"
+        ),
+        "float64": _describe_default(
+            results["tables"],
+            link("Unscaled tables", "models-on-tables") + ": small float64 models",
+            tables.FLOAT64_TASKS,
+        ),
+        "float32": _describe_default(
+            results["tables"],
+            link("An unscaled table", "models-on-tables") + ": a float32 MLP",
+            tables.FLOAT32_TASKS,
+        ),
+        "secure": _describe_secure(
+            results["secure"],
+            link("Secure aggregation", "secure-aggregation")
+            + ", against plain SecAgg+",
+        ),
+    }
+
+
 def summarize_results(results: Mapping[str, Results]) -> str:
     """Return the total ratio and the difference in quality, by kind of federation."""
-    return format_table(
-        ("Federation", "Total ratio", "Quality against plain Flower"),
-        [
-            _describe_large_models(results["large-training"]),
-            _describe_embedding(results["large-training"]),
-            _describe_fine_tuning(
-                results["pretrained"],
-                _link("Fine-tuning", "pretrained-models")
-                + ": 22 million weights, 4 rounds",
-                fine_tuning.DOWNLOADING,
-            ),
-            _describe_fine_tuning(
-                results["pretrained"],
-                "The same, with `initial_arrays`",
-                fine_tuning.LOADING,
-            ),
-            _describe_default(
-                results["cross-device"],
-                _link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients",
-                cross_device.MAIN_TASKS,
-            ),
-            _describe_short_runs(results["short-runs"]),
-            _describe_sensitive(
-                results["precise"],
-                _link("Sensitive apps", "the-precise-preset"),
-                "default",
-            ),
-            _describe_sensitive(
-                results["precise"], 'The same, with `preset="precise"`', "precise"
-            ),
-            _describe_default(
-                results["tables"],
-                _link("Unscaled tables", "models-on-tables") + ": small float64 models",
-                tables.FLOAT64_TASKS,
-            ),
-            _describe_default(
-                results["tables"],
-                "The same in float32 ([remedies](docs/limits.md#models-on-tables))",
-                tables.FLOAT32_TASKS,
-            ),
-            _describe_secure(results["secure"]),
-        ],
+    return format_table(_HEADER, list(_build_rows(results, "").values()))
+
+
+def summarize_highlights(results: Mapping[str, Results]) -> str:
+    """Return the rows of the summary that the README shows."""
+    rows = _build_rows(results, "docs/")
+    return format_table(_HEADER, [rows[name] for name in _HIGHLIGHTS])
+
+
+def summarize_typical_saving(results: Mapping[str, Results]) -> str:
+    """Return the README's opening, from the rows of sites and of fleets."""
+    sites, fleets = results["large-training"], results["cross-device"]
+    ratios, gaps = [], []
+    for task in large_training.NETWORKS:
+        ratios.append(large_training.compute_total_ratio(sites, task))
+        gaps.append(large_training.list_gaps(sites, task, DEFAULT_LINKS, PLAIN_LINKS))
+    for task in cross_device.MAIN_TASKS:
+        ratios.append(cross_device.compute_ratio(fleets, task, "default", "up", "down"))
+        gaps.append(cross_device.list_gaps(fleets, task, "default"))
+    return (
+        "fl-lowrank compresses federated learning with [Flower](https://flower.ai). "
+        "Neural networks [typically](#results) train with "
+        f"**{_format_range(ratios, '.0f', TIMES)} "
+        f"less traffic**, within {-min(map(fmean, gaps)):.1f} percentage "
+        "points of their uncompressed accuracy.\n"
     )
 
 
@@ -171,12 +211,13 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
     """Return a sentence with the best and the worst of the measured round times."""
     up, _ = deployment.LINKS[0]
     plain, compressed = results["slow-links"].select("seconds", mbit_up=up)
-    cases = [(compressed, plain, f"a CNN on a {up} Mbit/s uplink")]
+    forked = "excluding process starts"  # these clients are forks that have PyTorch
+    cases = [(compressed, plain, f"a CNN on a {up} Mbit/s uplink, {forked}")]
     for setup in large_deployment.SETUPS:
         link, _, _ = large_deployment.describe_setup(setup).partition(",")
         link = link.replace("No limit", "unlimited bandwidth")
         seconds = _average_seconds(results["large-deployment"], setup)
-        cases.append((*seconds, f"DistilGPT2 with {link}"))
+        cases.append((*seconds, f"DistilGPT2 with {link}, {forked}"))
     for name, app in fresh_processes.APPS.items():
         plain, compressed = results["fresh-processes"].select("seconds", **app)
         cases.append((compressed, plain, f"a small {name} with unlimited bandwidth"))
@@ -225,6 +266,8 @@ def _describe_import_cost(runs: Results) -> str:
 #: The functions that return the headline figures, by the names of their blocks.
 SUMMARIES = {
     "summary": summarize_results,
+    "highlights": summarize_highlights,
+    "typical-saving": summarize_typical_saving,
     "round-times": summarize_round_times,
     "costs": summarize_costs,
 }

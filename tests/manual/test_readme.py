@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 from functools import cache, partial
-from pathlib import Path
 
 import pytest
 import torch
@@ -18,8 +17,10 @@ from fl_lowrank.clients import CompressionMod, build_gradient_fn
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.digit_apps import X, Y, accuracy, sgd
 from tests.support.small_runs import partition_of
+from tests.support.sources import ROOT
 
-README = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
+README = (ROOT / "README.md").read_text("utf-8")
+BENCHMARKS = (ROOT / "docs" / "benchmarks.md").read_text("utf-8")
 TWO_LINES, CHOICES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 NUM_CLIENTS, NUM_ROUNDS = 4, 8
 
@@ -78,20 +79,20 @@ def measure_ratios(app, strategy):
     return plain_up / up, plain_total / total
 
 
-def read_lowest_ratio(row):
-    """Return the lowest total ratio in a row of the README's results."""
-    return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", README)[1])
+def read_lowest_ratio(page, row):
+    """Return the lowest total ratio in a row of a page's summary."""
+    return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", page)[1])
 
 
 def test_the_readme_is_short():
-    assert len(README.split()) < 900
+    assert len(README.split()) < 850
 
 
 @pytest.mark.ci
 def test_each_printed_setting_saves_what_the_readme_claims():
     names = run_two_lines()
     _, default = measure_ratios(names["app"], names["strategy"])
-    assert default >= read_lowest_ratio("A short run")
+    assert default >= read_lowest_ratio(README, "A short run")
 
     found = []
     for statement in ast.parse(CHOICES).body:
@@ -105,6 +106,8 @@ def test_each_printed_setting_saves_what_the_readme_claims():
             app = ClientApp(mods=[CompressionMod(gradient=gradient)])
         found.append(measure_ratios(app, eval(code, names)))
     (_, precise), (_, compact), *families = found
-    assert read_lowest_ratio('preset="precise"') <= precise < default < compact
+    assert (
+        read_lowest_ratio(BENCHMARKS, 'preset="precise"') <= precise < default < compact
+    )
     assert len(families) == 3
     assert all(uplink > 10 for uplink, _ in families)

@@ -58,6 +58,7 @@ def check_outputs(notebook):
     feedback, no_feedback = (f"top-k {x} error feedback" for x in ("with", "without"))
     assert up[feedback] == pytest.approx(up[no_feedback], rel=0.15)
     assert 0 < lost[feedback] < lost[no_feedback]
+    assert total[feedback] > total[no_feedback]
 
 
 def test_the_stored_outputs_are_small_and_from_one_run(notebook):

@@ -160,9 +160,9 @@ class Compressed(ForwardedAttributes, Strategy):
     preset : str
         What ``"auto"`` selects in both directions. ``"default"`` puts accuracy first.
         ``"compact"`` sends fewer bytes, most of all in fine-tuning, and can cost
-        several points of accuracy. ``"precise"`` sends more bytes, for apps that lose
-        accuracy with the default. With ``"default"`` and ``"precise"``, a model of at
-        most 32,768 entries, mostly in float64, is sent losslessly.
+        several points of accuracy, or over ten on unscaled tables. ``"precise"`` sends
+        more bytes, for apps that lose accuracy with the default. With ``"default"`` and
+        ``"precise"``, a small model in float64 is sent losslessly.
     exact : str, int or sequence
         Arrays that are always sent losslessly, as name patterns such as ``"*.cov"``.
         Integer arrays are always lossless, and so are BatchNorm running statistics that

@@ -37,6 +37,12 @@ _OTHER_METHODS = {
 #: The README's tasks, in which FedAvg samples from 200 clients. The gain of
 #: ``batchnorm32`` is within its standard error, and would promise too much there.
 MAIN_TASKS = "shakespeare", "cifar10", "batchnorm"
+#: The manual's names for tasks that could be mistaken for those of other benchmarks.
+_LABELS = {
+    "cifar10": "fleet_cnn",
+    "batchnorm": "fleet_batchnorm",
+    "batchnorm32": "fleet_batchnorm32",
+}
 
 
 def measure(task: str, method: str, seed: int) -> Figures:
@@ -71,7 +77,7 @@ def _format_row(results: Results, task: str, method: str) -> list[str]:
         return f"{compute_ratio(results, task, method, *figures):.1f}{TIMES}"
 
     return [
-        f"`{task}`",
+        f"`{_LABELS.get(task, task)}`",
         f"{results.average('accuracy', task=task, method='plain'):.1f}%",
         method,
         format_mean(list_gaps(results, task, method), "+.2f"),

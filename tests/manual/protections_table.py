@@ -43,8 +43,8 @@ def _format_floor(preset):
     return "with the bit limit" if preset.protections.max_bits else "no"
 
 
-_OPTIMIZER = "With a [server optimizer](tuning.md#server-optimizers)"
-_VARIATES = "With [control variates](tuning.md#control-variates)"
+_OPTIMIZER = "With a [server optimizer](#server-optimizers)"
+_VARIATES = "With [control variates](#control-variates)"
 _UNCHANGED = "Not adjusted."
 _WARNS = f"{_UNCHANGED} The log warns if it allows a larger error."
 _NEEDS_TARGET = "Only `waterfill` with `nmse=` has this protection."
@@ -65,7 +65,7 @@ _ERROR_TARGETS = (
     ),
     (
         f"At most, for a client that has [not trained for over {MAX_ABSENCE} rounds]"
-        "(tuning.md#large-fleets)",
+        "(#large-fleets)",
         _format_absence,
         f"{_UNCHANGED} If most sampled clients were absent for that long, the log "
         "warns of a biased compressor with error feedback that allows a larger error.",

@@ -38,9 +38,7 @@ _DEFAULTS = f"""\
 ## Default compressors
 
 `"auto"` stands for these spec strings, and for [their
-protections](presets.md). For a [small model in
-float64](presets.md#small-models-in-float64), it is lossless instead, except
-with `compact`.
+protections](presets.md).
 
 | Case | Uplink | Downlink |
 |---|---|---|

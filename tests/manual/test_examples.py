@@ -100,9 +100,13 @@ def test_the_log_explains_an_array_that_clients_keep(caplog):
     assert_quoted("lossless-arrays.md", "cost most", caplog.text)
 
 
-def test_a_small_model_in_float64_saves_up_to_four_times(caplog):
+def test_a_small_model_in_float64_saves_bytes_only_on_request(caplog):
     strategy = federate(Compressed(create_fedavg(), seed=0), dtype=torch.float64)
     assert_quoted("presets.md", "small and in float64", caplog.text)
+    assert strategy.ledger.compute_ratio("up") == pytest.approx(1.0, abs=0.01)
+
+    strategy = Compressed(create_fedavg(), uplink="f16()", downlink="f16()", seed=0)
+    federate(strategy, dtype=torch.float64)
     assert strategy.ledger.compute_ratio("up") == pytest.approx(4.0, abs=0.1)
 
 

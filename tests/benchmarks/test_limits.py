@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from benchmarks import limits
@@ -19,10 +20,12 @@ def test_a_listed_backbone_stays_unchanged(settings):
 
 
 def test_precise_messages_remove_the_higher_loss_of_a_nearly_solved_task():
-    plain, default, precise = (
-        limits.run_regression(0, settings, num_outputs=128)
-        for settings in (None, {}, limits.PRECISE)
-    )
+    def run(settings):
+        # The gap of a single seed has a standard deviation of 0.5%.
+        runs = [limits.run_regression(s, settings, num_outputs=128) for s in range(5)]
+        return limits.Outcome(*np.mean(runs, axis=0))
+
+    plain, default, precise = map(run, (None, {}, limits.PRECISE))
     assert default.error > 1.05 * plain.error
     assert precise.error < 1.015 * plain.error  # the preset's goal
     assert 3 * precise.bytes_up < plain.bytes_up

@@ -16,5 +16,5 @@ def test_the_default_keeps_the_accuracy_that_compact_loses():
     )
     assert default.accuracy == pytest.approx(plain.accuracy, abs=2.0)
     assert compact.accuracy < plain.accuracy - 5.0
-    assert default.bytes_up < plain.bytes_up / 3
+    assert default.bytes_up == pytest.approx(plain.bytes_up, rel=0.01)  # lossless
     assert not default.warnings

@@ -61,6 +61,8 @@ LEGACY = (
     "tests/generated/",
     "tests/trained/runs.py",
     "tests/strategies/checkpoint/test_flower_types.py",
+    "tests/strategies/test_unit_testing.py",
+    "tests/scenarios/apps/test_published_networks.py",
     "tests/support/list_apps.py",
     "examples/numpy-client/",
     "examples/secure-aggregation/",

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from threading import Lock
 from unittest.mock import patch
 
+import flwr.server.strategy as legacy
 import pytest
-from flwr.server import strategy as legacy
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed

@@ -9,6 +9,8 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
+from fl_lowrank.initial_model import restore_generators
+
 
 @contextmanager
 def seed_generators(seed: int) -> Iterator[None]:
@@ -16,13 +18,8 @@ def seed_generators(seed: int) -> Iterator[None]:
 
     Over loopback, the server samples clients from the same generators.
     """
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
-    try:
-        with torch.random.fork_rng(devices=[]):
-            random.seed(seed)
-            np.random.seed(seed % 2**32)  # noqa: NPY002
-            torch.manual_seed(seed)
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)  # noqa: NPY002
+    with restore_generators():
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # noqa: NPY002 - the user's code may draw from it
+        torch.manual_seed(seed)
+        yield

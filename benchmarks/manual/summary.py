@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from statistics import fmean
@@ -187,11 +188,13 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
     for task in cross_device.MAIN_TASKS:
         ratios.append(cross_device.compute_ratio(fleets, task, "default", "up", "down"))
         gaps.append(cross_device.list_gaps(fleets, task, "default"))
+    # The sentence states a bound, so the worst loss is rounded up.
+    max_loss = math.ceil(-10 * min(map(fmean, gaps))) / 10
     return (
         "fl-lowrank compresses federated learning with [Flower](https://flower.ai). "
         "Neural networks [typically](#results) train with "
         f"**{_format_range(ratios, '.0f', TIMES)} "
-        f"less traffic**, within {-min(map(fmean, gaps)):.1f} percentage "
+        f"less traffic**, within {max_loss:.1f} percentage "
         "points of their uncompressed accuracy.\n"
     )
 

@@ -111,3 +111,10 @@ def test_each_printed_setting_saves_what_the_readme_claims():
     )
     assert len(families) == 3
     assert all(uplink > 10 for uplink, _ in families)
+
+
+def test_the_opening_promises_no_smaller_loss_than_its_rows_show():
+    bound = float(re.search(r"within ([\d.]+) percentage points", README)[1])
+    for row in "A few sites", "A large fleet":
+        worst = re.search(rf"\[{row}\].*\| (\S+) to \S+ points", README)[1]
+        assert -float(worst) <= bound

@@ -29,7 +29,7 @@ _TASKS = accuracy.TASKS | _LONG_TASKS
 #: The long tasks are slow, and FedAdagrad's differences vary by 2 points between seeds.
 _SEEDS = {
     **dict.fromkeys(("many_clients", "rarely_sampled"), SEEDS[:3]),
-    "fedadagrad": range(SEEDS[0], SEEDS[0] + 15),
+    "fedadagrad": range(SEEDS[0], SEEDS[0] + 40),
 }
 _DESCRIPTIONS = {
     "sgd": "",
@@ -41,7 +41,7 @@ _DESCRIPTIONS = {
     "fedavgm_short": "server momentum, 3 of 10 clients, 14 rounds",
     "fedavgm_digits": "server momentum, digits, 14 rounds",
     "fedadam": "Adam on the server",
-    "fedadagrad": "`FedAdagrad()`, 10 of 20 clients; 15 seeds",
+    "fedadagrad": "`FedAdagrad()`, 10 of 20 clients; 40 seeds",
     "fedyogi": "`FedYogi()`, 10 of 20 clients",
     "fedbn": "as `batchnorm`, but each client keeps its BatchNorm layers",
     "segmentation": "Dice score of a U-Net with BatchNorm; Adam, 4 clients, 8 rounds",

@@ -46,6 +46,7 @@ RELEASES = {
     "7caf1d5": ["message", "legacy"],
     "3f4beb4": ["message", "legacy"],
     "0cb79b0": ["message", "legacy"],
+    "f62a3f5": ["message", "legacy"],
 }
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
@@ -182,6 +183,8 @@ def test_old_and_new_releases_train_together(
         mark_case("3f4beb4", "message", 50_000),
         mark_case("0cb79b0", "legacy", None),
         mark_case("0cb79b0", "message", 50_000),
+        mark_case("f62a3f5", "legacy", None),
+        mark_case("f62a3f5", "message", 50_000),
     ],
     indirect=["old"],
 )
@@ -234,7 +237,12 @@ def test_a_run_resumes_from_the_files_of_a_release(
 
 @pytest.mark.parametrize(
     "old",
-    [*map(mark_case, ["fdc20b1", "4c0c2ec", "7caf1d5", "3f4beb4", "0cb79b0"])],
+    [
+        *map(
+            mark_case,
+            ["fdc20b1", "4c0c2ec", "7caf1d5", "3f4beb4", "0cb79b0", "f62a3f5"],
+        )
+    ],
     indirect=True,
 )
 def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
@@ -258,7 +266,7 @@ def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
 
 
 @pytest.mark.parametrize("api", ["message", "legacy"])
-@pytest.mark.parametrize("old", [mark_case("0cb79b0")], indirect=True)
+@pytest.mark.parametrize("old", ["0cb79b0"], indirect=True)
 def test_the_server_decides_how_a_small_float64_model_is_sent(
     old: OldPeer, api: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,7 +63,7 @@ WITH_OLD_NAMES = {
 #: Modules that have been split, and the modules that collect their names.
 _SPLIT = {"flower.arrays": "compat.arrays", "model.encoding": "compat.encoding"}
 #: Packages that are inside `fl_lowrank` in a wheel, and next to it in a clone.
-_SIBLINGS = ("clients", "compare", "strategies")
+_SIBLINGS = ("clients", "compare", "simulations", "strategies")
 
 
 class _Alias(Loader):
@@ -106,10 +106,13 @@ class Finder(MetaPathFinder):
         # A finder holds the global import lock, and would deadlock if it waited for
         # another thread's import. `find_spec` imports the parent package, so it is used
         # only for modules inside a package that the old path has already imported.
-        is_listed = top == "fl_lowrank" and "." not in rest
-        if not is_listed and find_spec(current) is None:
+        if top == "fl_lowrank" and "." not in rest:
+            return ModuleSpec(name, _Alias(current))
+        spec = find_spec(current)
+        if spec is None:
             return None
-        return ModuleSpec(name, _Alias(current))
+        # ``python -m`` and ``flwr run`` need the path of the module's file.
+        return ModuleSpec(name, _Alias(current), origin=spec.origin)
 
 
 def _find_current_name(top: str, rest: str) -> str | None:

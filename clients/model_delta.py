@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -36,7 +36,7 @@ from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Request, UpdateNorms
 
 from .first_copies import replace_first_copies
-from .reply_names import name_arrays
+from .reply_names import ReplyNames, name_arrays
 
 _NUMPY = {torch.float32: np.float32, torch.float64: np.float64}
 _MAX_FACTOR = 1e100  # of an update; its square must be a finite, positive float
@@ -60,6 +60,8 @@ class TrainingResult:
         Holds the plans, which may change after a first encoding.
     factor : float
         Factor by which the model's delta is multiplied to give the update.
+    possibly_sent : sequence of str
+        See `ReplyNames`.
     """
 
     arrays: TrainedArrays
@@ -67,6 +69,7 @@ class TrainingResult:
     renamed: Mapping[str, str]
     planner: UplinkPlanner
     factor: float
+    possibly_sent: Sequence[str] = ()
 
     @property
     def plans(self) -> Mapping[str, ArrayPlan]:
@@ -173,7 +176,7 @@ def compute_update(
     settings = _read_settings(request)
     if settings.keeps_updates:
         settings = replace(settings, shared=stored)
-    arrays, renamed = _match_arrays(received, model, request, settings, first_copies)
+    arrays, names = _match_arrays(received, model, request, settings, first_copies)
     check_readable(received.views, arrays.after)
     layout = layout_of_views(arrays.after)
     if request.is_from_older_server:
@@ -187,7 +190,9 @@ def compute_update(
             "and the number of examples"
         )
         raise InputError(msg)
-    trained = TrainingResult(arrays, layout, renamed, planner, factor)
+    trained = TrainingResult(
+        arrays, layout, names.renamed, planner, factor, names.possibly_sent
+    )
     before, after = dict(arrays.before), arrays.after
     for name, plan in trained.plans.items():
         if plan.reason is Reason.RECOMPUTED and plan.mode is Mode.EXACT:
@@ -244,18 +249,16 @@ def _match_arrays(
     request: Request,
     settings: UplinkSettings,
     first_copies: bytes,
-) -> tuple[TrainedArrays, dict[str, str]]:
+) -> tuple[TrainedArrays, ReplyNames]:
     """Pair each returned array with the received array that it derives from.
 
     The app may have changed the order, the names and the precision of the arrays.
-    Also returns `Manifest.renamed`.
     """
     sent = received.views
     returned = model.views
     old, new = relations.sample_floats(sent), relations.sample_floats(returned)
     names = name_arrays(received, model, old, new, settings)
-    flat, copies = names.flat, names.copies
-    renamed = {name: other for name, other in flat.items() if name != other}
+    flat, copies, renamed = names.flat, names.copies, names.renamed
     masked = relations.find_masked(old, {flat[name]: x for name, x in new.items()})
     # Masks would no longer cancel after rounding. An array that fits its own name was
     # not converted by the app, even if it resembles an array of another dtype.
@@ -280,7 +283,7 @@ def _match_arrays(
     )
     if has_request_layout(arrays, renamed, model):  # the server assumes its own order
         arrays = replace(arrays, after={name: after[name] for name in sent})
-    return arrays, renamed
+    return arrays, names
 
 
 def has_request_layout(

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from logging import WARNING
 
-from fl_lowrank.errors import InputError
+from flwr.app import Context
+
+from fl_lowrank.errors import InputError, log
 from fl_lowrank.flower.model import Model
+from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan import relations
 from fl_lowrank.plan.alignment import ListAligner, is_list, refuse_reply
 from fl_lowrank.plan.facts import NameFacts, Patterns, matches
@@ -15,6 +19,17 @@ from fl_lowrank.plan.rules import Reason, plan_by_name
 from fl_lowrank.plan.uplink import UplinkSettings
 from fl_lowrank.sampling import Arrays
 from fl_lowrank.wire.manifest import Record
+
+from .run_log import mark_logged
+
+_POSSIBLY_SENT = (
+    "CompressionMod: a personal array may have been sent. Expected the arrays %s of "
+    "personal= in the reply, but found only other arrays of their shapes, which were "
+    "sent. That is harmless if your app omits the personal arrays. To be sure, return "
+    "all arrays with the order and the names that they were received with. The "
+    "personal ones then stay on the client, and the strategy receives a whole list or "
+    "record, with the server's own copies in their places"
+)
 
 
 @dataclass(frozen=True)
@@ -29,11 +44,19 @@ class ReplyNames:
         The arrays that derive from a received array of another name.
     personal : collection of str
         The arrays whose values must stay on the client.
+    possibly_sent : sequence of str
+        The received personal arrays that the reply may hold without being recognized.
     """
 
     flat: Mapping[str, str]
     copies: Collection[str]
     personal: Collection[str]
+    possibly_sent: Sequence[str]
+
+    @property
+    def renamed(self) -> dict[str, str]:
+        """See `Manifest.renamed`."""
+        return {name: other for name, other in self.flat.items() if name != other}
 
 
 def name_arrays(
@@ -93,7 +116,39 @@ def name_arrays(
         for name, place in places.items()
         if place in sources and flat[name] not in sources[place]
     }
-    return ReplyNames(flat, copies, personal.intersection(flat.values()))
+    withheld = personal.intersection(flat.values())
+    unnamed = {
+        name
+        for name, place in places.items()
+        if flat[name] not in withheld and (place in listed or name not in sent)
+    }
+    possibly_sent = _list_possibly_sent(received, model, personal - withheld, unnamed)
+    return ReplyNames(flat, copies, withheld, possibly_sent)
+
+
+def warn_possibly_sent(names: Sequence[str], context: Context, run_id: bytes) -> None:
+    """Warn once per run about the arrays of `ReplyNames.possibly_sent`, if any."""
+    if names and mark_logged(context, f"personal arrays of {run_id.hex()}"):
+        log(WARNING, _POSSIBLY_SENT, format_names([repr(n) for n in names], most=6))
+
+
+def _list_possibly_sent(
+    received: Model, model: Model, missing: set[str], unnamed: set[str]
+) -> list[str]:
+    """Return the ``missing`` personal arrays with the shape of an ``unnamed`` array.
+
+    The unnamed arrays are those that the client sends in a list or under a new name. If
+    a record returns under its own names or indices, the other records do not count.
+    """
+    answers = {record.prefix: _read_record(model, record) for record in model.records}
+    found = list[str]()
+    for record in received.records:
+        before, after = _read_record(received, record), answers.get(record.prefix, {})
+        if before.keys().isdisjoint(after):
+            after = model.views
+        shapes = {x.shape for name, x in after.items() if name in unnamed}
+        found += [n for n, x in before.items() if n in missing and x.shape in shapes]
+    return found
 
 
 def _place_arrays(

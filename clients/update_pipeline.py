@@ -52,6 +52,7 @@ from .model_delta import (
     has_request_layout,
     measure_norms,
 )
+from .reply_names import warn_possibly_sent
 from .storage.base import Home, Slot, StateKind
 from .update_encoding import (
     UpdateDraft,
@@ -283,6 +284,7 @@ def compress_update(
             reply = replace(reply, manifest=manifest)
         seconds = time.perf_counter() - begin
         slot.save(committed if request.zero_step else client_state)
+    warn_possibly_sent(trained.possibly_sent, group.context, request.run_id)
     return replace(reply, encode_seconds=seconds)
 
 

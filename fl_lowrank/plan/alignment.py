@@ -42,7 +42,8 @@ def refuse_reply(name: str, personal: str) -> NoReturn:
         "expected a reply in which the arrays of personal= can be identified, but its "
         f"array {name!r} may be the personal array {personal!r}, so nothing was sent. "
         "Return all arrays with the order and the names that they were received with; "
-        "the personal ones then stay on the client"
+        "the personal ones then stay on the client, and the strategy receives a whole "
+        "list or record"
     )
     raise InputError(msg)
 
@@ -83,6 +84,7 @@ class ListAligner:
         places = self._select_places(reading)
         if self.personal:
             self._check_places(places)
+            self._check_shared_matrices(places)
         return places
 
     def _check_places(self, places: Mapping[str, str]) -> None:
@@ -110,6 +112,23 @@ class ListAligner:
         if suspect and self._anchors:  # a reply of deltas has no anchors
             name, _ = suspect
             refuse_reply(name, places[name])
+
+    def _check_shared_matrices(self, places: Mapping[str, str]) -> None:
+        """Refuse an unrecognized matrix with the shape of a missing personal one.
+
+        A personal matrix that the client keeps resembles no received array. A shared
+        matrix of that shape must therefore resemble the one that it is taken for.
+        Vectors and constants are exempt, since training can change them entirely.
+        """
+        missing = set(self.personal).difference(places.values())
+        by_shape = {x.shape: name for name, x in self.sent.items() if name in missing}
+        for name, place in places.items():
+            old = self.old.get(place)
+            if place in self.personal or old is None or old.shape not in by_shape:
+                continue
+            is_recognizable = len(old.shape) > 1 and np.ptp(old.entries) > 0.0
+            if is_recognizable and not relations.is_related(old, self.new.get(name)):
+                refuse_reply(name, by_shape[old.shape])
 
     @cached_property
     def _has_sent_shapes(self) -> bool:

@@ -199,6 +199,9 @@ def find_misplaced(
                 _FAR_NEARER * _measure_rows(rows, x) < _square(x - own)
             ):
                 holder = holders.get(others[i])
+                stays_positive = own.min() > 0.0 and x.min() > 0.0
+                if holder is None and stays_positive and rows[i].min() <= 0.0:
+                    continue  # a variance that has fallen towards an omitted bias
                 if holder in old:
                     y = returned[holder].entries
                     if _FAR_NEARER * _square(y - own) >= _square(y - rows[i]):

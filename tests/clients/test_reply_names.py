@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import combinations, permutations
+from itertools import combinations, permutations, product
 
 import numpy as np
 import pytest
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 
+from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.model_delta import compute_update
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.conversions import record_of_views
@@ -16,6 +19,8 @@ from fl_lowrank.flower.slices import find_slices
 from fl_lowrank.legacy.arrays import name_statistics
 from fl_lowrank.plan import relations
 from fl_lowrank.protocol_versions import NEWEST
+from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import TRAIN, Request
 from tests.support.list_apps import APIS, ListApp
 from tests.support.random_arrays import noise
@@ -31,6 +36,7 @@ BATCHNORM = [ONES, ZEROS, ZEROS, ONES, np.array(0)]
 NETWORK = [W, A, *BATCHNORM, V, ZEROS, *BATCHNORM, HEAD, ZEROS[:10]]
 NORMS, STATISTICS = [*range(2, 7), *range(9, 14)], [4, 5, 6, 11, 12, 13]
 MAY_BE_PERSONAL = "may be the personal array .* Return all arrays"
+POSSIBLY_SENT = "a personal array may have been sent"
 
 
 def train(arrays):
@@ -216,6 +222,81 @@ def test_every_selection_and_order_is_sent_correctly_or_refused(sent, feedback):
                 assert order != tuple(indices)
 
 
+@pytest.mark.parametrize("feedback", ["ef", "ef21"])
+@pytest.mark.parametrize(
+    ("sent", "is_recognizable"),
+    [
+        ([W, V, V.T, V[::-1]], True),
+        ([V, HEAD, V.T, HEAD[::-1]], True),
+        ([W, A, B, ZEROS], False),
+        ([W, ONES, ZEROS, ZEROS], False),
+        ([W, 0 * V, V, 0 * V], False),
+    ],
+)
+def test_no_selection_sends_a_clients_own_array_in_silence(
+    sent, is_recognizable, feedback
+):
+    indices = range(len(sent))
+    for personal in *combinations(indices, 1), *combinations(indices, 2):
+        own = {i: noise(200 + i, sent[i].shape) for i in personal}
+        trained = dict(enumerate(train(sent))) | own
+        for order in (x for n in indices for x in combinations(indices, n + 1)):
+            returned = name_list(trained[i] for i in order)
+            is_whole = len(order) == len(sent)
+            try:
+                result = plan(
+                    name_list(sent), returned, map(str, personal), feedback=feedback
+                )
+            except InputError:
+                assert not is_whole
+                continue
+            pairs = product(result.arrays.after.values(), own.values())
+            if any(np.array_equal(*pair) for pair in pairs):
+                assert not is_recognizable, (personal, order)
+                assert result.possibly_sent, (personal, order)
+            assert not (is_whole and result.possibly_sent)
+
+
+def test_deltas_must_not_omit_a_personal_matrix_with_the_shape_of_a_shared_one():
+    sent = [W, V, V.T]
+    deltas = [x - y for x, y in zip(train(sent), sent, strict=True)]
+    check_list(sent, [0, 1], [2])
+    check_list(sent, [0, 1, 2], [2], deltas)
+    with pytest.raises(InputError, match=MAY_BE_PERSONAL):
+        check_list(sent, [0, 1], [2], deltas)
+
+
+@pytest.mark.parametrize("bias", [ZEROS, noise(7, (32,), 0.03)])
+def test_a_variance_may_fall_towards_an_omitted_personal_bias(bias):
+    sent = [W, *BATCHNORM, V, bias]
+    trained = train(sent)
+    trained[4] = np.abs(noise(8, (32,), 0.05))
+    for names in (), name_statistics(sent):
+        check_list(sent, range(6), [6, 7], trained, names)
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ({"arrays": {"w": W, "b": A}}, []),
+        ({"arrays": {"w": W, "b": A}, "variates": {"b": B}}, []),
+        ({"arrays": {"w": W, "b": A, "head": B, "copy": B}}, []),
+        ({"arrays": {"net.w": W, "net.b": A, "net.head": B}}, []),
+        ({"arrays": {"net.w": W}}, []),
+        ({"arrays": {"net.w": W, "net.b": A}}, ["head"]),
+        ({"arrays": {"0": W, "1": B}}, ["head"]),
+        ({"arrays": {"w": W, "local": B}}, ["head"]),
+        ({"arrays": {"net.head": B}}, ["head"]),
+        ({"arrays": {"sum": LONG}, "model": {"net.w": W, "net.head": B}}, ["head"]),
+    ],
+)
+def test_only_arrays_without_a_received_name_may_be_personal_ones(records, expected):
+    received = build_model({"w": W, "b": A, "head": ZEROS})
+    model = Model({k: record_of_views(x) for k, x in records.items()}, received)
+    request = replace(REQUEST, personal=("head",))
+    assert compute_update(received, model, request, {})[0].possibly_sent == expected
+
+
 def test_personal_arrays_cannot_move_if_the_server_has_a_feedback_state():
     check_list([W, A, HEAD], [0, 1], [2], feedback="ef21")
     with pytest.raises(InputError, match="With ef21"):
@@ -250,3 +331,51 @@ def test_the_strategy_gets_only_the_shared_arrays_of_a_shorter_list(api, order):
         for i, x in zip(order, reply, strict=True):
             expected = NETWORK[i] if i in NORMS else train(NETWORK)[i]
             np.testing.assert_allclose(x, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("api", APIS)
+def test_a_clients_own_head_does_not_pass_for_an_omitted_shared_head(api, caplog):
+    seen = []
+
+    class WithRefusals(ListApp):
+        def _step(self, replies, round_):
+            seen.extend(replies)
+            return self.initial
+
+    sent = [W, A, HEAD, A[:10], HEAD[::-1].copy(), B[:10]]
+    own = [noise(7, HEAD.shape), noise(8, (10,))]
+    app = WithRefusals(sent, lambda model, *_: train(model[:2]) + own, num_rounds=4)
+    app.run(api, {"personal": [4, 5]})
+    assert not seen
+    assert "'2' may be the personal array '4'" in caplog.text
+
+
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize(("length", "num_warnings"), [(1, 0), (2, 1), (3, 0)])
+def test_a_list_that_may_hold_a_personal_array_warns_once(api, length, num_warnings):
+    app = ListApp(
+        [W, A, B],
+        lambda model, *_: train(model[:length]),
+        lambda model, *_: model,
+        num_rounds=2,
+    )
+    warnings = [x for x in app.run(api, {"personal": 2}).warnings if POSSIBLY_SENT in x]
+    assert len(warnings) == num_warnings
+    assert all("arrays '2' of" in x and "a whole list" in x for x in warnings)
+
+
+def test_the_reply_to_an_evaluation_warns_too(caplog):
+    app = ClientApp(mods=[CompressionMod()])
+
+    @app.evaluate()
+    def evaluate(message, context):
+        metrics = MetricRecord({"num-examples": 1})
+        content = RecordDict({"arrays": ArrayRecord([W, A]), "metrics": metrics})
+        return Message(content, reply_to=message)
+
+    grid = CompressedGrid(LoopbackGrid(app, 2), personal=2)
+    content = RecordDict({"arrays": ArrayRecord([W, A, B])})
+    grid.send_and_receive(
+        [Message(content, n, "evaluate") for n in grid.get_node_ids()]
+    )
+    assert caplog.text.count(POSSIBLY_SENT) == 1

@@ -100,7 +100,8 @@ class ListApp:
 
         class Custom(FedAvg):
             def aggregate_train(_, server_round, replies):
-                models = [r.content["arrays"].to_numpy_ndarrays() for r in replies]
+                records = [r.content["arrays"] for r in replies if r.has_content()]
+                models = [record.to_numpy_ndarrays() for record in records]
                 return ArrayRecord(self._step(models, server_round)), None
 
         grid = LoopbackGrid(app, self.num_clients)

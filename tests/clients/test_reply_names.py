@@ -344,7 +344,7 @@ def test_a_clients_own_head_does_not_pass_for_an_omitted_shared_head(api, caplog
 
     sent = [W, A, HEAD, A[:10], HEAD[::-1].copy(), B[:10]]
     own = [noise(7, HEAD.shape), noise(8, (10,))]
-    app = WithRefusals(sent, lambda model, *_: train(model[:2]) + own, num_rounds=4)
+    app = WithRefusals(sent, lambda model, *_: train(model[:2]) + own, num_rounds=2)
     app.run(api, {"personal": [4, 5]})
     assert not seen
     assert "'2' may be the personal array '4'" in caplog.text

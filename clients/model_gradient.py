@@ -51,7 +51,8 @@ def build_gradient_fn(
         the CPU, so the device holds one batch at a time, as in training.
     names : iterable of str, optional
         The ``state_dict()`` names of the exchanged arrays, in their order. Pass them if
-        the client exchanges a part of the model as a list, or renames the arrays.
+        the client exchanges a part of the model as a list, or renames the arrays. With
+        several peft adapters, they also tell which one the client exchanges.
 
     Raises
     ------
@@ -99,7 +100,7 @@ def _compute_gradients(
         torch.enable_grad(),
         _make_writable(model),
     ):
-        tensors = match_tensors(model, arrays, names)
+        tensors = match_tensors(model, arrays, names, context)
         with (
             _fork_generators(model),
             _restore_model(model, tensors.values()),

@@ -5,21 +5,28 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
 from logging import WARNING
 from statistics import fmean
 from typing import Any
 
 import torch
+from flwr.app import Context
 from torch import Tensor, nn
 
-from fl_lowrank.errors import InputError, SettingError, log
+from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.research.importance.solver import format_names
+
+from .run_log import log_once
 
 _ADVICE = "pass names=[...] with the state_dict() name of each array, in their order"
 _UNMATCHED = (
     "build_gradient_fn: the arrays %s get no gradient, because the model has no "
     "tensors with their names. If they are parameters of the model, %s"
+)
+_FROZEN_DEFAULT = (
+    'build_gradient_fn: the peft adapter "default" is frozen while "%s" is trainable, '
+    "and the arrays' names do not tell which adapter the client exchanges, so the "
+    "importance weights may come from the wrong one. To choose the adapter, %s"
 )
 
 
@@ -44,7 +51,10 @@ def parse_names(model: nn.Module, names: object) -> tuple[str, ...]:
 
 
 def match_tensors(
-    model: nn.Module, arrays: Mapping[str, Tensor], names: Sequence[str] | None
+    model: nn.Module,
+    arrays: Mapping[str, Tensor],
+    names: Sequence[str] | None,
+    context: Context | None,
 ) -> dict[str, Tensor]:
     """Return the model's tensor for each array that belongs to the model.
 
@@ -53,11 +63,11 @@ def match_tensors(
     InputError
         If no array belongs to the model, or if their shapes differ from the model's.
     """
-    expected = _read_state(model)
+    state = expected = _read_state(model)
     if names is None:
-        candidates = list(_list_candidates(model, expected, arrays))
+        candidates = list(_list_candidates(model, state, arrays))
     else:
-        known = _read_adapter(model) | expected
+        known = _read_adapter(model) | state
         expected = {name: known[name] for name in names}
         candidates = [expected]
         if not expected.keys() <= arrays.keys():
@@ -65,7 +75,9 @@ def match_tensors(
     for tensors in candidates:
         if tensors and all(_has_shape(x, arrays[n]) for n, x in tensors.items()):
             if names is None:
-                _report_unmatched(model, arrays, tensors)
+                _report_unmatched(model, arrays, tensors, context)
+            if not state.keys() >= set(names or tensors):
+                _report_frozen_default(model, tensors, context)
             return tensors
     msg = (
         f"build_gradient_fn: expected the model's arrays {_describe(expected)}, found "
@@ -160,13 +172,16 @@ def _find_adapter_owner(peft: Any, model: nn.Module) -> Any:
 
 def _uses_default_adapter(peft: Any, module: nn.Module) -> bool:
     """Return whether the adapter ``"default"`` is trainable or active."""
-    is_trainable = any(
-        x.requires_grad and "default" in name.split(".")
-        for name, x in module.named_parameters()
-    )
+    is_trainable = "default" in _list_trainable_adapters(module)
     kinds = peft.PeftModel, peft.tuners.tuners_utils.BaseTunerLayer
     layers: list[Any] = [x for x in module.modules() if isinstance(x, kinds)]
     return is_trainable or any("default" in x.active_adapters for x in layers)
+
+
+def _list_trainable_adapters(owner: Any) -> list[str]:
+    trainable = (name for name, x in owner.named_parameters() if x.requires_grad)
+    parts = {part for name in trainable for part in name.split(".")}
+    return [adapter for adapter in owner.peft_config if adapter in parts]
 
 
 def _compute_trainable_share(tensors: Mapping[str, Tensor]) -> float:
@@ -174,7 +189,10 @@ def _compute_trainable_share(tensors: Mapping[str, Tensor]) -> float:
 
 
 def _report_unmatched(
-    model: nn.Module, arrays: Mapping[str, Tensor], tensors: Mapping[str, Tensor]
+    model: nn.Module,
+    arrays: Mapping[str, Tensor],
+    tensors: Mapping[str, Tensor],
+    context: Context | None,
 ) -> None:
     """Warn about arrays without a tensor that fit a parameter without an array."""
     others = set(model.parameters()).difference(tensors.values())
@@ -183,12 +201,21 @@ def _report_unmatched(
     }
     unmatched = [n for n, x in arrays.items() if n not in tensors and x.shape in shapes]
     if unmatched:
-        _warn_once(format_names(unmatched))
+        log_once(context, WARNING, _UNMATCHED % (format_names(unmatched), _ADVICE))
 
 
-@lru_cache(maxsize=16)
-def _warn_once(unmatched: str) -> None:
-    log(WARNING, _UNMATCHED, unmatched, _ADVICE)
+def _report_frozen_default(
+    model: nn.Module, tensors: Mapping[str, Tensor], context: Context | None
+) -> None:
+    """Warn if the arrays may belong to a frozen ``"default"`` or to another adapter."""
+    peft = sys.modules.get("peft")
+    if peft is None or (owner := _find_adapter_owner(peft, model)) is None:
+        return
+    if set(tensors.values()).issuperset(owner.parameters()):
+        return  # the client exchanges all adapters
+    trainable = _list_trainable_adapters(owner)
+    if trainable and "default" in owner.peft_config and "default" not in trainable:
+        log_once(context, WARNING, _FROZEN_DEFAULT % (trainable[0], _ADVICE))
 
 
 def _has_shape(x: Tensor, array: Tensor) -> bool:

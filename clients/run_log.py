@@ -16,22 +16,22 @@ _LOGGED_KEY = "fl-lowrank-told"
 _logged: dict[str, str] = {}
 
 
-def log_once(context: Context, level: int, text: str) -> None:
-    """Log a message once per run."""
+def log_once(context: Context | None, level: int, text: str) -> None:
+    """Log a message once per run; without a Context, once per process."""
     if mark_logged(context, text):
         log(level, "%s", text)
 
 
-def mark_logged(context: Context, text: str) -> bool:
+def mark_logged(context: Context | None, text: str) -> bool:
     """Record that a message was logged in this run; return whether it is new.
 
     A deployed client serves each message in a new process, so the record is kept in the
     client's Context.
     """
     logged: MutableMapping[str, Any] = _logged
-    if is_deployed():
+    if isinstance(context, Context) and is_deployed():
         logged = context.state.config_records.setdefault(_LOGGED_KEY, ConfigRecord())
-    run = str(context.run_id)
+    run = str(getattr(context, "run_id", ""))
     is_new = logged.get(text) != run
     logged[text] = run
     return is_new

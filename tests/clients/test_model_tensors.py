@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from fl_lowrank.clients import build_gradient_fn
+from fl_lowrank.clients import build_gradient_fn, run_log
 from fl_lowrank.errors import InputError, SettingError
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))
@@ -162,3 +162,38 @@ def test_the_default_adapter_has_precedence_while_it_is_in_use(trained, is_list)
         x.requires_grad = trained in name
     named = peft.get_peft_model_state_dict(model)
     check_default_adapter(model, "0123" if is_list else named)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("trained", "is_active"),
+    [(".task.", True), (".task.", False), (".default.", True), (".lora_", True)],
+)
+@pytest.mark.parametrize("form", ["peft", "list", "names", "state", "whole list"])
+def test_a_frozen_default_adapter_warns_once_unless_the_arrays_are_identified(
+    form, trained, is_active, caplog, monkeypatch
+):
+    peft = pytest.importorskip("peft")
+    monkeypatch.setattr(run_log, "_logged", {})
+    model = build_lora_model(peft, "default", "task")
+    model.base_model.set_adapter(["default", "task"] if is_active else "task")
+    for name, x in model.named_parameters():
+        x.requires_grad = trained in name
+    task = {name: x for name, x in model.named_parameters() if ".task." in name}
+    named = peft.get_peft_model_state_dict(model, adapter_name="task")
+    arrays = {"state": task, "whole list": model.state_dict()}.get(form, named)
+    if "list" in form:
+        arrays = {str(i): x for i, x in enumerate(arrays.values())}
+    names = list(task) if form == "names" else None
+    for _ in range(2):
+        found = build_gradient_fn(model, compute_loss, names=names)(arrays, None, None)
+    if trained == ".task." and form in ("peft", "list"):
+        (line,) = caplog.messages
+        assert '"default" is frozen while "task" is trainable' in line
+        assert "names=" in line
+    else:
+        assert not caplog.messages
+    if names:
+        loss = compute_loss(model.requires_grad_())
+        expected = torch.autograd.grad(loss, list(task.values()))
+        torch.testing.assert_close(tuple(found.values()), expected)

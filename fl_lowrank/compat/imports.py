@@ -40,6 +40,7 @@ _MOVED_INSIDE = {
     "strategies.legacy.secure_ways": "strategies.legacy.secure.ways",
     "strategies.links": "strategies.messaging",
     "strategies.messaging.precision_policy": "strategies.precision.policy",
+    "strategies.messaging.sixteen_bits": "strategies.messaging.run_state",
 } | {
     f"strategies.{old}{name}": f"strategies.{new}{name}"
     for old, new, names in (

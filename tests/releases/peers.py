@@ -15,7 +15,7 @@ import sys
 import tarfile
 import threading
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
@@ -193,7 +193,8 @@ def start_release(commit: str, folder: Path) -> Iterator[OldPeer]:
             process.kill()
 
 
-def unpack_commit(commit: str, folder: Path) -> None:
+def read_commit(commit: str, command: list[str], paths: Iterable[str]) -> bytes:
+    """Return the output of a git command; skip the test if git lacks the commit."""
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run(
@@ -204,7 +205,24 @@ def unpack_commit(commit: str, folder: Path) -> None:
             f"needs git and the commit {commit}; use a clone with the whole history "
             "(git fetch --unshallow)"
         )
-    archive = subprocess.check_output([*git, "archive", commit, *PACKAGES])
+    return subprocess.check_output([*git, *command, commit, *paths])
+
+
+def list_modules(commit: str) -> Iterator[str]:
+    """Yield the modules of a commit, under their paths in a clone and in a wheel."""
+    files = read_commit(
+        commit, ["ls-tree", "-r", "--name-only"], [*PACKAGES, "compare"]
+    )
+    for file in files.decode().splitlines():
+        if file.endswith(".py"):
+            name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+            yield name
+            if name.startswith(("clients", "compare", "strategies")):
+                yield f"fl_lowrank.{name}"
+
+
+def unpack_commit(commit: str, folder: Path) -> None:
+    archive = read_commit(commit, ["archive"], PACKAGES)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from 3.11.4
         tar.extractall(folder)

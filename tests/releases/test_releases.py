@@ -9,6 +9,8 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache, lru_cache
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +26,14 @@ from tests.releases.app import (
     initial_model,
     train_uncompressed,
 )
-from tests.releases.peers import OldPeer, Outcome, Peer, start_release, train
+from tests.releases.peers import (
+    OldPeer,
+    Outcome,
+    Peer,
+    list_modules,
+    start_release,
+    train,
+)
 from tests.support import legacy_runs, small_runs
 
 pytestmark = pytest.mark.ci
@@ -48,6 +57,8 @@ RELEASES = {
     "0cb79b0": ["message", "legacy"],
     "f62a3f5": ["message", "legacy"],
 }
+#: The releases whose internal modules can still be imported: 0.10 and later.
+WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
 TOPK = "topk(fraction=0.1)"
@@ -282,3 +293,14 @@ def test_the_server_decides_how_a_small_float64_model_is_sent(
     assert distance(lossless.model, expected) < 1e-6 * moved  # clients use float32
     assert distance(rounded.model, expected) < 1e-3 * moved
     assert rounded.bytes_up < lossless.bytes_up / 2
+
+
+@pytest.mark.filterwarnings("ignore:.*is deprecated, but keeps working")
+@pytest.mark.parametrize("commit", WITH_KEPT_MODULES)
+def test_every_module_of_a_release_can_be_imported(commit: str) -> None:
+    modules = list(list_modules(commit))
+    assert "fl_lowrank.strategies.compressed" in modules
+    assert not [name for name in modules if find_spec(name) is None]
+    for name in modules:
+        if not name.endswith(".__main__"):  # an import could run the command
+            import_module(name)

@@ -5,7 +5,7 @@ Each property, called a *law* in the API, is tested by a function
 otherwise raises an `AssertionError` that names the compressor, the tensor and the
 violation. `check_all` runs all checks and reports all failures together::
 
-    from fl_lowrank import checks
+    from fl_lowrank.tools import checks
     checks.check_all(MyCompressor(bits=3))
     checks.check_guarantee_on(MyCompressor(bits=3), update["conv1.weight"])
 

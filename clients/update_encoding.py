@@ -148,6 +148,33 @@ def encode_update(
     return client_state, reply, changes
 
 
+class _CorrectedEntries:
+    """The entries of an array that arrive exactly, or that get no update.
+
+    The masks are stored as bits, because a draft holds those of the whole model.
+    """
+
+    def __init__(
+        self, correction: Correction, unchanged: NDArray[np.bool_] | None
+    ) -> None:
+        self._size = correction.size
+        self._affected = np.packbits(correction.affected)
+        self._unchanged = None if unchanged is None else np.packbits(unchanged)
+
+    @property
+    def affected(self) -> NDArray[np.bool_]:
+        """The flat mask of the entries that get their true values."""
+        return self._unpack(self._affected)
+
+    @property
+    def unchanged(self) -> NDArray[np.bool_] | None:
+        """The flat mask of the entries to which the server adds nothing, if any."""
+        return None if self._unchanged is None else self._unpack(self._unchanged)
+
+    def _unpack(self, bits: NDArray[np.uint8]) -> NDArray[np.bool_]:
+        return np.unpackbits(bits, count=self._size).view(np.bool_)
+
+
 @dataclass
 class UpdateDraft(Draft):
     """A client's update while `encode_and_review` encodes it.
@@ -161,7 +188,7 @@ class UpdateDraft(Draft):
     start, to_send, known
         The results of `add_residual`.
     pending, reply, encoded
-        The results of `encode_update`.
+        The results of `encode_update`, without the corrections.
     """
 
     trained: TrainingResult
@@ -286,13 +313,11 @@ class UpdateDraft(Draft):
         )
 
     def correct(self) -> None:
-        """See `Draft`."""
+        """Find and pack the corrections of the last encoding."""
         layout = layout_of(self.to_send)
-        store = TensorStore(layout)
         packed = dict[str, bytes]()
-        residuals = dict[str, Source]()
         known = set(self.request.known_masks.split())
-        error = signal = 0.0
+        self._corrected = dict[str, _CorrectedEntries]()
         for name, t in layout.items():
             lines = self._find_disturbed_lines(name)
             unchanged = self.trained.find_unchanged(name) if lines is None else lines
@@ -304,32 +329,43 @@ class UpdateDraft(Draft):
             if not correction.is_empty:
                 base = self.model[name] if name in self.trained.arrays.matched else None
                 packed[name] = correction.pack(base, t.dtype, known)
-            if name in self._residuals and (name in packed or unchanged is not None):
-                residual = self._correct_residual(name, correction, unchanged)
-                residuals[name] = store.add(residual)
-            if self.request.asks_nmse and self.plans[name].is_lossy:
-                error += self._measure_squared_error(name, correction, unchanged)
+            if name in packed or unchanged is not None:
+                self._corrected[name] = _CorrectedEntries(correction, unchanged)
+        self.corrections = pack_corrections(packed, layout)
+
+    def build_state(self) -> ClientState:
+        """Return the pending state, with the residuals that the corrections leave."""
+        store = TensorStore(layout_of(self.to_send))
+        residuals = {
+            name: store.add(self._correct_residual(name, correction))
+            for name, correction in self._corrected.items()
+            if name in self._residuals
+        }
+        if not residuals:
+            return self.pending
+        tensors = merge(self.pending.tensors, from_sources(residuals))
+        return replace(self.pending, tensors=tensors)
+
+    def measure_nmse(self) -> float | None:
+        """Return the normalized squared error of the corrected, lossy arrays."""
+        error = signal = 0.0
+        for name in self.to_send:
+            if self.plans[name].is_lossy:
+                error += self._measure_squared_error(name)
                 signal += compute_squared_norm([self.to_send[name].numpy()])
         # A zero update has no NMSE, and the reply has room only for a float32.
-        nmse = error / signal if error < signal * _MAX_NMSE else None
-        self.corrections = pack_corrections(packed, layout)
-        self.reply = replace(self.reply, corrections=self.corrections, nmse=nmse)
-        if residuals:
-            tensors = merge(self.pending.tensors, from_sources(residuals))
-            self.pending = replace(self.pending, tensors=tensors)
+        return error / signal if error < signal * _MAX_NMSE else None
 
-    def _measure_squared_error(
-        self, name: str, correction: Correction, unchanged: NDArray[np.bool_] | None
-    ) -> float:
+    def _measure_squared_error(self, name: str) -> float:
         """Return the squared error of an array's update, after its correction."""
         x = self.to_send[name]
         if name in self._decoded:
             error = x - self._decoded[name]
         else:
             error = self._residuals[name]
-        if unchanged is not None:  # the server adds nothing to these entries
-            error = x.where(torch.as_tensor(unchanged), error)
-        if not correction.is_empty:
+        if (correction := self._corrected.get(name)) is not None:
+            if (unchanged := correction.unchanged) is not None:
+                error = x.where(torch.from_numpy(unchanged).view(x.shape), error)
             error = zero_entries(error, correction.affected)
         return compute_squared_norm([error.numpy()])
 
@@ -356,19 +392,17 @@ class UpdateDraft(Draft):
         lines = select_lines(np.asarray(self.to_send[name].numpy() == 0.0))
         return lines if lines.any() else None
 
-    def _correct_residual(
-        self, name: str, correction: Correction, unchanged: NDArray[np.bool_] | None
-    ) -> Tensor:
+    def _correct_residual(self, name: str, correction: _CorrectedEntries) -> Tensor:
         """Let the residual of unchanged entries wait, and drop that of exact ones."""
         residual = self._residuals[name]
-        if unchanged is not None:
+        if (unchanged := correction.unchanged) is not None:
             old = (self.start.before or {}).get(name)
             if old is None or old.shape != residual.shape:
                 old = torch.zeros_like(residual)
             elif (zeros := self.trained.find_zeros(name)) is not None:
                 old = zero_entries(old, zeros)
             residual = old.to(residual.dtype).where(
-                torch.as_tensor(unchanged), residual
+                torch.from_numpy(unchanged).view(old.shape), residual
             )
         return zero_entries(residual, correction.affected)
 

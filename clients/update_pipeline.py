@@ -266,9 +266,13 @@ def compress_update(
         else:
             encode_and_review(draft, codec)
         findings = pack_findings(trained.planner.collect_findings())
-        client_state = replace(draft.pending, findings=findings)
+        client_state = replace(draft.build_state(), findings=findings)
         reply = replace(
-            draft.reply, norms=norms, follows_absence=request.follows_absence
+            draft.reply,
+            corrections=draft.corrections,
+            nmse=draft.measure_nmse() if request.asks_nmse else None,
+            norms=norms,
+            follows_absence=request.follows_absence,
         )
         if request.max_bits and draft.encoded.reaches_bit_limit(request.max_bits):
             reply = replace(reply, reaches_bit_limit=True)

@@ -58,7 +58,10 @@ def build_mean(
     masked = {name for a in accepted for name in a.corrections.masked} - sent.personal
     # A mask is not linear, so such arrays are decoded and averaged like exact ones. An
     # aggregated feedback state has only a sum, which gets the zeros of all masks.
-    decoded = set[str]() if has_share else masked
+    decoded = set[str]() if has_share else set(masked)
+    if first.pending.request.keeps_values:
+        # Entries that have become tiny would cancel in the model plus the mean update.
+        decoded |= {name for a in accepted for name in a.parts.lossy} - sent.personal
     lossy = {
         name: t
         for a in accepted

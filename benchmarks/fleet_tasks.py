@@ -74,6 +74,16 @@ def build_batchnorm_cnn(side: int, channels: Sequence[int], hidden: int) -> nn.M
     return model.to(memory_format=torch.channels_last)  # trains faster on a CPU
 
 
+def build_lenet() -> nn.Module:
+    """Build a CNN like that of Flower's quickstart, for Fashion-MNIST."""
+    model = nn.Sequential(
+        *(nn.Conv2d(1, 6, 5), nn.MaxPool2d(2), nn.ReLU()),
+        *(nn.Conv2d(6, 16, 5), nn.MaxPool2d(2), nn.ReLU()),
+        build_mlp(256, 120, 84, 10),
+    )
+    return model.to(memory_format=torch.channels_last)
+
+
 _SHAKESPEARE = Task(
     "shakespeare",
     build_character_model,
@@ -116,4 +126,17 @@ TASKS = {
     "sites_in_turn": replace(
         _SHAKESPEARE, num_clients=12, clients_per_round=1, takes_turns=True
     ),
+}
+#: Smaller fleets, whose clients return after a few rounds.
+SAMPLED_TASKS = {
+    f"lenet_of_{num_clients}": Task(
+        model=build_lenet,
+        optimizer=sgd(0.03, momentum=0.9),
+        num_samples=200 * num_clients,
+        num_clients=num_clients,
+        clients_per_round=4,
+        evaluated_rounds=6,
+        score=measure_in_batches,
+    )
+    for num_clients in (8, 20, 40)
 }

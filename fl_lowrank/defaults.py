@@ -14,6 +14,7 @@ After any change of these values, ``python -m benchmarks`` measures them again.
 
 from __future__ import annotations
 
+import math
 from typing import Any, NamedTuple, Self
 
 from .errors import SettingError
@@ -43,6 +44,8 @@ AUTO = "auto"
 DEFAULT_TIMEOUT = 86_400.0
 #: A client that has been absent for more rounds may never deliver its next residual.
 MAX_ABSENCE = 10
+#: An absence counts as at most so many rounds for the size target, so that 25x remain.
+MAX_COUNTED_ABSENCE = 4
 #: "auto" is lossless for a model in float64 with at most so many entries.
 MAX_SMALL_ENTRIES = 32_768
 
@@ -78,6 +81,12 @@ class Protections(NamedTuple):
         The error target of masked updates under secure aggregation; 0 for all bits.
     start_factor : float
         Multiplies the error limit of a client's first copy of an array.
+    scales_with_absence : bool
+        Whether the uplink's size target is multiplied by the clients' mean absence.
+        What an update omits arrives that many rounds later.
+    max_encoded_bytes : float
+        Limits a model's size times its recipients, if each is to have its own
+        reference. Beyond it, the encodings take longer than their smaller deltas save.
     """
 
     with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
@@ -93,6 +102,8 @@ class Protections(NamedTuple):
     is_strict: bool = False
     window_nmse: float = 0.01
     start_factor: float = 1.0
+    scales_with_absence: bool = False
+    max_encoded_bytes: float = 64e6
 
 
 class Preset(SpecPair):
@@ -109,9 +120,12 @@ class Preset(SpecPair):
     def with_specs(self, uplink: str, downlink: str, **changes: Any) -> Preset:
         """Return the preset with other spec strings, and changes to its protections.
 
-        The bit limit and the floor were chosen for the former uplink, and so end.
+        The bit limit, the floor and the scaling with absences were chosen for the
+        former uplink, and so end.
         """
-        kept = self.protections._replace(max_bits=0.0, refinement_floor=None)
+        kept = self.protections._replace(
+            max_bits=0.0, refinement_floor=None, scales_with_absence=False
+        )
         return Preset(uplink, downlink, **kept._asdict() | changes)
 
 
@@ -120,7 +134,12 @@ class Preset(SpecPair):
 #: A server optimizer overrides the first two: with smaller messages, a short run with
 #: momentum loses three to four points. Nothing makes "precise" coarser.
 PRESETS = {
-    "default": Preset(DEFAULT_UPLINK, DEFAULT_DOWNLINK, max_bits=DEFAULT_UPLINK_BITS),
+    "default": Preset(
+        DEFAULT_UPLINK,
+        DEFAULT_DOWNLINK,
+        max_bits=DEFAULT_UPLINK_BITS,
+        scales_with_absence=True,
+    ),
     "compact": Preset(
         "waterfill(ratio=steps(0.01, at=10, then=0.005), "
         "nmse=linear(0.33, 0.65, rounds=25, begin=10))",
@@ -129,6 +148,7 @@ PRESETS = {
         absence_nmse=0.1,
         refinement_floor=DEFAULT_UPLINK,
         window_nmse=0.1,
+        max_encoded_bytes=math.inf,
     ),
     "precise": Preset(
         VARIATES_UPLINK,

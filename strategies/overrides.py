@@ -34,6 +34,9 @@ class ServerOverrides:
     on_auto_change : callable
         Gets True when ``"auto"`` becomes lossless in a run, and False when the
         run returns to its preset.
+    initial_model_option : str
+        The app's own option with which clients build the initial model. If there is
+        one, the log advises that option instead of code.
     """
 
     clock: Callable[[], float] = lambda: time.time()
@@ -45,6 +48,7 @@ class ServerOverrides:
         [object, str, Callable[..., Any]], Callable[..., Any]
     ] = lambda wrapper, name, method: method
     on_auto_change: Callable[[bool], None] = lambda is_lossless: None
+    initial_model_option: str = ""
 
 
 #: Not a context variable, since Flower and the app start threads of their own.

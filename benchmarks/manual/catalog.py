@@ -17,6 +17,7 @@ from .precise import PRECISE
 from .privacy import PRIVACY
 from .ram import RAM
 from .results import FOLDER, Results
+from .sampled import SAMPLED
 from .secure import SECURE
 from .short_runs import SHORT_RUNS
 from .simulated_families import SIMULATED_FAMILIES
@@ -28,6 +29,7 @@ BENCHMARKS = {
     "training": TRAINING,
     "short-runs": SHORT_RUNS,
     "large-training": LARGE_TRAINING,
+    "sampled": SAMPLED,
     "cross-device": CROSS_DEVICE,
     "precise": PRECISE,
     "tables": TABLES,

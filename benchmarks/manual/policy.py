@@ -22,6 +22,7 @@ from typing import Any, TypeAlias
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank import plan
+from fl_lowrank.defaults import MAX_COUNTED_ABSENCE
 from fl_lowrank.downlink.precision import Observations, follows_updates
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.shards import shard_bytes
@@ -189,6 +190,9 @@ def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
     }
     if settings.downlink is not None:
         values["start_factor"] = uplink.preset.protections.start_factor
+        if setup.has_absences:  # as text, since JSON has no infinity
+            limit = uplink.preset.protections.max_encoded_bytes
+            values["max_encoded_bytes"] = f"{limit:g}"
     if settings.has_default_downlink:
         values["is_strict"] = uplink.preset.protections.is_strict
     if setup.is_secure:
@@ -202,6 +206,10 @@ def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
         values[f"floor_nmse in round {round_}"] = round(targets.floor_nmse, 9)
         if setup.has_absences:
             values[f"absence_nmse in round {round_}"] = targets.absence_nmse
+            largest = choose_targets(
+                uplink, setup.observed, round_, MAX_COUNTED_ABSENCE
+            )
+            values[f"spec after absences in round {round_}"] = largest.spec
     return values
 
 

@@ -25,6 +25,7 @@ _RUN: dict[str, Any] = {
     "narrow": (),
     "variates": False,
     "absences": (),
+    "mean_absence": (),
     "sampling_seed": 0,
     "refactoring": {"is_found": False, "last": {}},
 }

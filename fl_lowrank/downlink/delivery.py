@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -75,6 +76,8 @@ class Delivery:
         The IDs of the references for which it was encoded, and of the results.
     num_bases : Counter
         How many references have asked for an encoding, by the digest of their model.
+    seconds : float
+        The time that the encodings for the ``bases`` have taken in this process.
     plans, encodings
         Caches, which a checkpoint omits. An encoding's key names its base,
         or the missing initial arrays, or None for the exact copy.
@@ -89,6 +92,7 @@ class Delivery:
     bases: list[int] = field(default_factory=list)
     created: list[int] = field(default_factory=list)
     num_bases: Counter[str] = field(default_factory=Counter)
+    seconds: float = 0.0
     plans: Plans = field(default_factory=dict)
     encodings: dict[object, Encoding | None] = field(default_factory=dict)
 
@@ -227,7 +231,11 @@ class Sender:
                     if len(bases) >= MAX_ENCODINGS:
                         return None
                 bases.append(base.id)
-        return self._encode(base, self.store.read(base), is_joining=is_joining)
+        begin = time.perf_counter()
+        encoding = self._encode(base, self.store.read(base), is_joining=is_joining)
+        if base.id in self.delivery.bases:
+            self.delivery.seconds += time.perf_counter() - begin
+        return encoding
 
     def _encode(
         self, base: Reference, held: Tensors, *, is_joining: bool

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from ..capabilities import Capabilities
+from ..defaults import Protections
 from ..flower.model import Model
 from ..model.codec import Layout, ModelCodec
 from ..plan.causes import Cause
@@ -39,6 +40,8 @@ _RELEASE_GROWTH = 1 / 32
 _MANY_LOSSES = 2
 #: So many encodings of one model are worth a hint that replays would save them.
 _MANY_ENCODINGS = MAX_ENCODINGS // 2
+#: The same number for a model that exceeds `Downlink.max_encoded_bytes`.
+_MANY_LARGE_ENCODINGS = 4
 #: So many references survive a merge. The other encodings are left for later absences.
 _KEPT_IN_MERGE = MAX_ENCODINGS // 2
 #: So many first messages to evicted clients are worth a hint at the limit on bytes.
@@ -101,8 +104,10 @@ class Downlink:
     replays : bool
         Whether every client may see every model. Only then may a message lead through
         models that its client was not sent, so that more clients share an encoding.
-    misses_replays : bool
-        Whether replays would have saved many encodings of a model.
+    avoidable_encodings : tuple, optional
+        The number and the seconds of a model's encodings, if replays would save many.
+    max_encoded_bytes : float
+        See `Protections`.
     clients : MutableMapping
         What each client holds, by client key. The longest disconnected come first.
         Whoever deletes a record calls `free_references`.
@@ -119,7 +124,8 @@ class Downlink:
     exact: tuple[str, ...]
     seed: int
     replays: bool = False
-    misses_replays: bool = False
+    avoidable_encodings: tuple[int, float] | None = None
+    max_encoded_bytes: float = Protections().max_encoded_bytes
     store: ReferenceStore = field(default_factory=ReferenceStore)
     clients: MutableMapping[str, ClientRecord] = field(default_factory=dict)
     max_connected: int = 0
@@ -219,12 +225,15 @@ class Downlink:
         sender.delivery.recipients.update(dict.fromkeys(clients))
         audience = len(sender.delivery.recipients)
         self.activity.audience = audience
+        num_encodings = len(sender.delivery.bases)
+        is_large = audience * target.num_bytes > self.max_encoded_bytes
+        many = _MANY_LARGE_ENCODINGS if is_large else _MANY_ENCODINGS
         if (
             not self.replays
-            and len(sender.delivery.bases) >= _MANY_ENCODINGS
+            and num_encodings >= many
             and self._is_worth_sharing(target, sender.codec, audience, num_nodes)
         ):
-            self.misses_replays = True
+            self.avoidable_encodings = num_encodings, sender.delivery.seconds
         plans = sender.delivery.plans
         self._lossy = {n: t for n, t in target.lossy.items() if plans[n].is_lossy}
         return sender, routes
@@ -443,11 +452,13 @@ class Downlink:
 
         A reference of its own saves a client the deltas that it has missed. That needs
         a step, an encoding and room for each client, and pays only if many are absent.
+        A round waits for all encodings, since the server computes one after the other.
         """
         if not follows_updates(codec) or len(codec.compressors) > 1:
             return True
         is_affordable = (
             audience <= MAX_ENCODINGS
+            and audience * target.num_bytes <= self.max_encoded_bytes
             and num_nodes * target.num_bytes <= self.store.max_bytes
         )
         are_few_absent = self._compute_interval(num_nodes) <= 1

@@ -1,15 +1,15 @@
-"""The tighter error target of a client that may never deliver its residual.
+"""The absences of clients, which deliver their residuals late or never.
 
-The server knows how long a client has been absent, and tightens the request itself.
-Only the client knows whether it still has a residual. If it has none, it tightens the
-request in the same way, to `Request.stateless_nmse`.
+The server knows how long a client has been absent, and tightens the request's error
+target itself. Only the client knows whether it still has a residual. If it has none, it
+tightens the request in the same way, to `Request.stateless_nmse`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from ..defaults import MAX_ABSENCE
+from ..defaults import MAX_ABSENCE, MAX_COUNTED_ABSENCE
 from ..model.codec import ModelCodec
 from ..wire.requests import Request
 
@@ -41,6 +41,35 @@ class AbsenceCounts:
         """Return whether most requests just before a round followed a long absence."""
         rounds = range(round_ - MAX_ABSENCE, round_)
         return sum(self.by_round.get(r, 0) for r in rounds) > 0
+
+
+@dataclass
+class MeanAbsence:
+    """Averages the absences of a training round's clients.
+
+    Attributes
+    ----------
+    by_round : dict
+        The sum of the absences and their number, for the last two training rounds.
+    """
+
+    by_round: dict[int, tuple[int, int]] = field(default_factory=dict)
+
+    def record_request(self, round_: int, absence: int) -> None:
+        """Count a client's absence as 1 to `MAX_COUNTED_ABSENCE` rounds."""
+        total, count = self.by_round.get(round_, (0, 0))
+        total += min(max(absence, 1), MAX_COUNTED_ABSENCE)
+        self.by_round[round_] = total, count + 1
+        if len(self.by_round) > 2:
+            del self.by_round[next(iter(self.by_round))]
+
+    def compute_before(self, round_: int) -> int:
+        """Return the rounded mean of the last training round before one; 1 if none."""
+        earlier = [r for r in self.by_round if r < round_]
+        if not earlier:
+            return 1
+        total, count = self.by_round[max(earlier)]
+        return int(total / count + 0.5)
 
 
 def tighten_request(request: Request, nmse: float) -> Request:

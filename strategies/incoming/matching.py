@@ -107,6 +107,8 @@ class PendingRequest(MessageContext):
     client_copy : Mapping, optional
         If the request is overtaken, the client's part of an aggregated feedback state
         as it was before.
+    ratio_factor : float
+        The factor in the request's ``ratio`` that offsets a widening of the model.
     """
 
     sent: SentModel
@@ -118,6 +120,7 @@ class PendingRequest(MessageContext):
     tightened: Reason | None = None
     state: RequestState = RequestState.AWAITED
     client_copy: Tensors | None = None
+    ratio_factor: float = 1.0
 
     @property
     def is_open(self) -> bool:

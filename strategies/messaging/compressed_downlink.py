@@ -157,8 +157,8 @@ class CompressedDownlink(PlainDownlink):
         return [cost.with_reason(plans[cost.name].reason) for cost in costs]
 
     def _give_advice(self, costs: Costs) -> None:
-        if self.server.misses_replays:
-            self.advice.suggest_replays()
+        if self.server.avoidable_encodings is not None:
+            self.advice.suggest_replays(*self.server.avoidable_encodings)
         if self.server.lacks_room():
             self.advice.warn_once(_LACKS_ROOM)
         codec = self.server.create_current_codec()

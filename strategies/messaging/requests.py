@@ -107,7 +107,9 @@ class RequestBuilder:
             return request
 
         controller = state.precision.rate_controller
-        step_options: dict[str, Any] = controller.request_options(round_, codec)
+        step_options: dict[str, Any] = controller.request_options(
+            round_, codec, targets.ratio_factor
+        )
         state.advice.warn_of_small_budget(codec)
         return replace(request, **step_options)
 
@@ -177,6 +179,8 @@ class RequestBuilder:
         absence = state.feedback_state.count_absence(pending.client, pending.round)
         is_absent = absence > MAX_ABSENCE
         state.precision.absences.record_request(pending.round, is_absent=is_absent)
+        if not state.advice.is_secure:  # masked updates have no size target
+            state.precision.mean_absence.record_request(pending.round, absence)
         if nmse is None or pending.round <= MAX_ABSENCE:
             return request
         if is_absent or state.precision.absences.are_common(pending.round):

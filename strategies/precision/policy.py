@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fl_lowrank.downlink.precision import Observations
-from fl_lowrank.feedback_state.absence import AbsenceCounts
+from fl_lowrank.feedback_state.absence import AbsenceCounts, MeanAbsence
 from fl_lowrank.flower.model import Model
 from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.plan.rules import Reason
@@ -43,6 +43,8 @@ class PrecisionPolicy:
         Tells whether the server factors its model again in every round.
     absences : AbsenceCounts
         Tells whether most clients return only after a long absence.
+    mean_absence : MeanAbsence
+        Tells how many rounds pass between the updates of a client.
     has_variates : bool
         Whether the messages have shown control variates.
     narrow_arrays : sequence of str
@@ -54,6 +56,7 @@ class PrecisionPolicy:
     rate_controller: RateController = field(default_factory=RateController)
     refactoring: RefactoringDetector = field(default_factory=RefactoringDetector)
     absences: AbsenceCounts = field(default_factory=AbsenceCounts)
+    mean_absence: MeanAbsence = field(default_factory=MeanAbsence)
     has_variates: bool = False
     narrow_arrays: Sequence[str] = ()
 
@@ -83,7 +86,8 @@ class PrecisionPolicy:
         self, uplink: Uplink, observed: Observations, round_: int
     ) -> UplinkTargets:
         """Return the targets of a round's updates, and log why they are tight."""
-        targets = choose_targets(uplink, observed, round_)
+        absence = self.mean_absence.compute_before(round_)
+        targets = choose_targets(uplink, observed, round_, absence)
         if targets.reason is Reason.VARIATES:
             self.advice.explain_variates()
         if targets.reason is Reason.REFACTORED:
@@ -97,6 +101,7 @@ class PrecisionPolicy:
             "variates": self.has_variates,
             "refactoring": self.refactoring.state_dict(),
             "absences": [list(pair) for pair in self.absences.by_round.items()],
+            "mean_absence": [[r, *x] for r, x in self.mean_absence.by_round.items()],
             "step": self.rate_controller.step.state_dict(),
             "step_numel": self.rate_controller.max_numel,
         }
@@ -107,5 +112,8 @@ class PrecisionPolicy:
         self.has_variates = stored["variates"]
         self.refactoring = RefactoringDetector.from_state_dict(stored["refactoring"])
         self.absences = AbsenceCounts(dict(stored["absences"]))
+        self.mean_absence = MeanAbsence(
+            {r: (total, count) for r, total, count in stored["mean_absence"]}
+        )
         self.rate_controller.step = StepController.from_state_dict(stored["step"])
         self.rate_controller.max_numel = stored["step_numel"]

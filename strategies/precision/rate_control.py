@@ -5,7 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
+from fl_lowrank.model.step_controller import (
+    StepController,
+    read_size_target,
+    sizes_relative_to_target,
+)
 from fl_lowrank.plan.rules import Mode, Reason
 
 from ..incoming.matching import reply_bytes
@@ -37,7 +41,9 @@ class RateController:
     _options_round: int | None = None
     _options: dict[str, float] = field(default_factory=dict)
 
-    def request_options(self, round_: int, codec: ModelCodec) -> dict[str, float]:
+    def request_options(
+        self, round_: int, codec: ModelCodec, ratio_factor: float
+    ) -> dict[str, float]:
         """Return the request options, which stay fixed within a round.
 
         A push-and-pull loop sends many messages per round. Adjusting the step after
@@ -48,7 +54,7 @@ class RateController:
             if self.max_numel > 0:
                 self._last_numel = self.max_numel
             self.max_numel = 0
-            self._options = self.step.next_request_options(codec)
+            self._options = self.step.next_request_options(codec, ratio_factor)
             self._options_round = round_
         return self._options
 
@@ -90,4 +96,5 @@ class RateController:
             parts = len(reply.lossy) + len(reply.corrections) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts
         sizes = sizes_relative_to_target(codec, answer.encoded, header_bytes)
-        self.step.record_reply(pending.request, reply.manifest, *sizes)
+        target = read_size_target(codec, answer.encoded, pending.ratio_factor)
+        self.step.record_reply(pending.request, reply.manifest, *sizes, target)

@@ -36,6 +36,8 @@ class UplinkTargets:
         The tighter error target of a client that has long been absent, or has no state.
     floor_nmse : float
         An error target that a refined update need not undercut; 0 for none.
+    ratio_factor : float
+        The factor in the spec string's ``ratio`` that offsets a widening of the model.
     """
 
     spec: str
@@ -43,18 +45,27 @@ class UplinkTargets:
     max_bits: float = 0.0
     absence_nmse: float | None = None
     floor_nmse: float = 0.0
+    ratio_factor: float = 1.0
 
 
 def choose_targets(
-    uplink: Uplink, observed: Observations, round_: int
+    uplink: Uplink, observed: Observations, round_: int, mean_absence: int = 1
 ) -> UplinkTargets:
-    """Choose a round's targets from the setting, and from what the app has shown."""
+    """Choose a round's targets from the setting, and from what the app has shown.
+
+    ``mean_absence`` is that of the last training round's clients, in rounds.
+    """
     preset, setting, reason = uplink.preset, uplink.codec, None
     if uplink.is_default and observed.has_variates:
         preset = preset.with_specs(*preset.protections.with_variates)
         setting = uplink.with_preset(preset).codec
         if setting != uplink.codec:
             reason = Reason.VARIATES
+    if mean_absence > 1 and preset.protections.scales_with_absence:
+        # Only ``auto`` follows a preset, so written rules stay as they are.
+        usual = ModelCodec(_parse_cached(preset.uplink).at(round_))
+        larger = str(usual.with_scaled_ratios(mean_absence))
+        setting = uplink.with_preset(preset.with_specs(larger, preset.downlink)).codec
 
     # These two changes also apply to a spec string that the user has written.
     spec = setting.at(round_)
@@ -65,7 +76,7 @@ def choose_targets(
     if observed.ratio_factor < 1.0 and uplink.has_shared_step:
         spec = str(ModelCodec(spec).with_scaled_ratios(observed.ratio_factor))
     if not uplink.is_default:
-        return UplinkTargets(spec, reason)
+        return UplinkTargets(spec, reason, ratio_factor=observed.ratio_factor)
 
     protections, nmse = preset.protections, _read_nmse(spec)
     # The bit limit leaves more in the residual, which is of no use after a refactoring.
@@ -77,6 +88,7 @@ def choose_targets(
         max_bits=protections.max_bits if has_bit_limit else 0.0,
         absence_nmse=absence_nmse if absence_nmse < nmse else None,
         floor_nmse=_read_nmse(_parse_cached(floor).at(round_)) if floor else 0.0,
+        ratio_factor=observed.ratio_factor,
     )
 
 

@@ -82,9 +82,10 @@ _INITIAL_MODEL = (
 )
 _NO_REPLAYS = (
     "%s: clients that have attended different rounds need separate encodings of each "
-    "model, which costs server time and traffic. If every client, including later "
-    "ones, may see every model that the server sends, set replays=True. Never use that "
-    "setting with group or personal models"
+    "model, which costs server time and traffic: %d encodings of one model took %.2f "
+    "seconds. If every client, including later ones, may see every model that the "
+    "server sends, set replays=True. Never use that setting with group or personal "
+    "models"
 )
 _LOST_STATE = (
     "%s: %s keeps losing its state between messages. It still takes part, but each "
@@ -261,10 +262,10 @@ class Advice:
         """Warn that a client does not keep its state, and name the setting."""
         self.warn_once(_LOST_STATE, client)
 
-    def suggest_replays(self) -> None:
+    def suggest_replays(self, num_encodings: int, seconds: float) -> None:
         """Name the setting that saves encodings, and say when it must not be used."""
         if self.suggests_replays:
-            self.warn_once(_NO_REPLAYS, level=INFO)
+            self.warn_once(_NO_REPLAYS, num_encodings, seconds, level=INFO)
 
     def _warn_of_large_values(self, ledger: Ledger) -> None:
         """Name the largest metric or config value, if such values cost much."""

@@ -326,6 +326,7 @@ class Run:
             exact,
             settings.compressor_seed,
             self.replays,
+            max_encoded_bytes=protections.max_encoded_bytes,
             clients=references,
         )
         if settings.resume is not None and stored is not None:

@@ -27,9 +27,9 @@ from torch import Tensor, nn
 from fl_lowrank.compare.effect import compute_standard_error
 from fl_lowrank.downlink.precision import Observations
 
-from . import legacy_scaffold, methods, own_models, segmentation
 from .federation import Federation, Outcome, Settings, Task, build_mlp, sgd
-from .methods import run_on_grid
+from .tasks import legacy_scaffold, methods, own_models, segmentation
+from .tasks.methods import run_on_grid
 
 #: The accuracy bar: percentage points lost on average over the tasks, and in any task.
 MAX_MEAN_LOSS, MAX_TASK_LOSS = 0.4, 1.0

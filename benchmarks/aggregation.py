@@ -30,7 +30,7 @@ from rich.console import Console
 from rich.table import Table
 
 import fl_lowrank as fll
-from benchmarks.cnn_client import cnn_arrays
+from benchmarks.apps.cnn_client import cnn_arrays
 from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet

@@ -5,7 +5,7 @@ compresses each update with one fixed compressor for all tensors, and then with 
 budget of the same size. The exit code is 1 if the budget ever gives a larger message or
 a larger error.
 
-The CNN and ResNet-18 need the data folder (see `benchmarks.real_models`); without it,
+The CNN and ResNet-18 need the data folder (see `tasks.real_models`); without it,
 the digits CNN is measured.
 """
 
@@ -22,7 +22,7 @@ from rich.table import Table
 from torch import Tensor
 
 import fl_lowrank as fll
-from benchmarks.real_models import TRAINING, available, real_update
+from benchmarks.tasks.real_models import TRAINING, available, real_update
 from fl_lowrank.model.codec import layout_of
 
 SETTINGS = (

@@ -92,7 +92,7 @@ class Task:
 
     Arrays whose names start with one of ``local`` are not exchanged. Each client keeps
     its own, and the score is also averaged over the clients' models. A method other
-    than a strategy of Flower has its own ``run``; see `benchmarks.methods`.
+    than a strategy of Flower has its own ``run``; see `benchmarks.tasks.methods`.
     """
 
     dataset: str = "fashion-mnist"

@@ -18,10 +18,11 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from . import accuracy, fleet_tasks
+from . import accuracy
 from .federation import Federation, Outcome, Settings
 from .manual.results import SEEDS, format_table
-from .methods import State, run_on_grid
+from .tasks import fleet_tasks
+from .tasks.methods import State, run_on_grid
 
 _Value = TypeVar("_Value")
 #: The name prefixes of each fragment's arrays.

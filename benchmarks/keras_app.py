@@ -27,7 +27,7 @@ from fl_lowrank.runtime import extras
 from . import accuracy
 from .federation import Federation, Outcome, Settings, Task, measure_accuracy
 from .manual.results import SEEDS, TIMES, format_mean, format_table
-from .methods import State, run_on_grid
+from .tasks.methods import State, run_on_grid
 
 _HIGH_RATE_FACTOR = 4
 _NUM_TEST_IMAGES = 2000

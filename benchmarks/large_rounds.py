@@ -21,7 +21,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.process_monitor import ProcessMonitor, find_processes
+from benchmarks.tools.process_monitor import ProcessMonitor, find_processes
 from simulations.data.plays import read_shakespeare
 from tests.deployment.counting_proxy import LOOPBACK, Link
 from tests.deployment.federation import Federation
@@ -96,7 +96,7 @@ class Round:
 
 def _make_app(folder: Path) -> Path:
     folder.mkdir()
-    shutil.copy(Path(__file__).with_name("large_rounds_app.py"), folder)
+    shutil.copy(Path(__file__).parent / "apps" / "large_rounds_app.py", folder)
     (folder / "pyproject.toml").write_text(_APP, "utf-8")
     return folder
 

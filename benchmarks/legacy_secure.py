@@ -36,8 +36,8 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import become_server
 
 from .federation import Federation, Settings, Task, build_mlp, measure_in_batches, sgd
-from .large_tasks import adam, load_resnet
-from .peak_memory import measure_peak_bytes
+from .tasks.large_tasks import adam, load_resnet
+from .tools.peak_memory import measure_peak_bytes
 
 NUM_SAMPLED, THRESHOLD = 5, 3
 PRETRAINED = "Pretrained ResNet-18, two stages"

@@ -34,8 +34,8 @@ from flwr.serverapp.strategy import FedAvg, Strategy
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.cnn_client import LR, cnn_app, cnn_arrays
-from benchmarks.peak_memory import measure_peak_bytes
+from benchmarks.apps.cnn_client import LR, cnn_app, cnn_arrays
+from benchmarks.tools.peak_memory import measure_peak_bytes
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed

@@ -32,8 +32,8 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from benchmarks.speed import time_round_robin
-from benchmarks.streams import compare_streams
-from benchmarks.updates import gaussian
+from benchmarks.tasks.updates import gaussian
+from benchmarks.tools.streams import compare_streams
 from fl_lowrank.tools.report.measuring import nmse
 
 #: The NF4 spec strings, by whether the scales are quantized too.

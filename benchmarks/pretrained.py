@@ -42,7 +42,7 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 
 from .client_time import ClientTime
-from .pretrained_models import TASKS, Task
+from .tasks.pretrained_models import TASKS, Task
 
 NUM_CLIENTS, NUM_STEPS = 6, 5
 

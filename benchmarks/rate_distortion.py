@@ -25,7 +25,7 @@ from rich.table import Table
 from torch import Tensor
 
 import fl_lowrank as fll
-from benchmarks.updates import PACKING, flattened, gaussian, real_update, student
+from benchmarks.tasks.updates import PACKING, flattened, gaussian, real_update, student
 from fl_lowrank.compressors import COMPRESSORS
 from fl_lowrank.tools.report.measuring import nmse
 

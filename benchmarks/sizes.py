@@ -21,7 +21,7 @@ from rich.table import Table
 from torch import Tensor
 
 import fl_lowrank as fll
-from benchmarks.updates import PACKING
+from benchmarks.tasks.updates import PACKING
 from fl_lowrank.codecs.indices import decode_indices, encode_indices
 from fl_lowrank.numerics.linalg import orthonormal
 from fl_lowrank.tools.checks.sizes import index_set_bytes

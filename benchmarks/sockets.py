@@ -23,7 +23,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.process_monitor import ProcessMonitor, find_processes
+from benchmarks.tools.process_monitor import ProcessMonitor, find_processes
 from tests.deployment.counting_proxy import HttpRequest, Link
 from tests.deployment.federation import REPOSITORY, Federation
 
@@ -158,7 +158,7 @@ def _make_app(folder: Path) -> Path:
     for name in PACKAGES:
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
-    shutil.copy(Path(__file__).with_name("sockets_app.py"), folder)
+    shutil.copy(Path(__file__).parent / "apps" / "sockets_app.py", folder)
     (folder / "pyproject.toml").write_text(_APP, "utf-8")
     return folder
 

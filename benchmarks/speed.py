@@ -26,7 +26,7 @@ from rich.table import Table
 from torch import Tensor
 
 import fl_lowrank as fll
-from benchmarks.updates import falling, gaussian, layer
+from benchmarks.tasks.updates import falling, gaussian, layer
 from fl_lowrank.compressors import COMPRESSORS
 
 SIZES = (1 << 20, 11_000_000)

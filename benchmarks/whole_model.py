@@ -39,8 +39,8 @@ from flwr.serverapp.strategy import FedAvg, FedMedian
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.large_models import Pretrained, Synthetic, parse_model
-from benchmarks.peak_memory import measure_peak_bytes
+from benchmarks.tasks.large_models import Pretrained, Synthetic, parse_model
+from benchmarks.tools.peak_memory import measure_peak_bytes
 from fl_lowrank import ModelCodec
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK

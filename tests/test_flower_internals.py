@@ -67,6 +67,8 @@ LEGACY = (
     "examples/numpy-client/",
     "examples/secure-aggregation/",
     "benchmarks/legacy",
+    "benchmarks/apps/legacy",
+    "benchmarks/tasks/legacy",
 )
 #: Tests that need Flower's internals to compare with its own behavior.
 MAY_USE_INTERNALS = {

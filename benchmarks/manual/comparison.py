@@ -16,7 +16,8 @@ from torch import Tensor, nn
 
 from fl_lowrank.defaults import AUTO
 
-from .. import accuracy, pretrained, pretrained_models
+from .. import accuracy, pretrained
+from ..tasks import pretrained_models
 from .fine_tuning import COMPACT_LINKS, DEFAULT_LINKS
 from .policy import Setup
 from .results import (

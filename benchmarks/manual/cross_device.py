@@ -1,11 +1,11 @@
-"""Accuracy and traffic on the tasks of `benchmarks.fleet_tasks`."""
+"""Accuracy and traffic on the tasks of `benchmarks.tasks.fleet_tasks`."""
 
 from __future__ import annotations
 
 from fl_lowrank.defaults import DEFAULT_UPLINK
 
 from .. import accuracy, federation
-from ..fleet_tasks import TASKS
+from ..tasks.fleet_tasks import TASKS
 from .policy import Setup, describe_task
 from .results import (
     SEEDS,

@@ -7,7 +7,8 @@ from typing import Any
 
 from fl_lowrank.defaults import AUTO
 
-from .. import pretrained, pretrained_models
+from .. import pretrained
+from ..tasks import pretrained_models
 from .policy import Setup
 from .results import (
     SEEDS,

@@ -1,4 +1,4 @@
-"""Error, size and accuracy of first messages; see `benchmarks.pretrained_cnns`."""
+"""Error, size and accuracy of first messages; see `tasks.pretrained_cnns`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest import mock
 from fl_lowrank.downlink.target import Target
 
 from .. import federation
-from ..pretrained_cnns import NETWORKS, measure_first_copy, train_fleet
+from ..tasks.pretrained_cnns import NETWORKS, measure_first_copy, train_fleet
 from .policy import Setup
 from .results import (
     SEEDS,

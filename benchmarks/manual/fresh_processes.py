@@ -11,8 +11,8 @@ from statistics import fmean
 
 from tests.deployment.federation import Federation
 
-from .. import legacy_apps
-from ..legacy_apps import NUM_CLIENTS, SHAPES
+from ..apps import legacy_apps
+from ..apps.legacy_apps import NUM_CLIENTS, SHAPES
 from .policy import Setup
 from .results import Benchmark, Figures, Results, Settings, format_table, pair_runs
 

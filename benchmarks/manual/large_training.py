@@ -1,4 +1,4 @@
-"""Accuracy and traffic of the defaults on the tasks of `benchmarks.large_tasks`."""
+"""Accuracy and traffic of the defaults on the tasks of `tasks.large_tasks`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statistics import fmean
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 
 from .. import accuracy
-from ..large_tasks import TASKS
+from ..tasks.large_tasks import TASKS
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .policy import Setup, describe_task
 from .results import (

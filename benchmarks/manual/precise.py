@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from .. import accuracy, federation, fleet_tasks, limits, sensitive_tasks
+from .. import accuracy, federation, limits
+from ..tasks import fleet_tasks, sensitive_tasks
 from .policy import Setup, describe_task
 from .results import (
     SEEDS,

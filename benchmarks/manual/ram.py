@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from statistics import fmean
 
-from ..large_models import parse_model
+from ..tasks.large_models import parse_model
 from .results import Benchmark, Figures, Results, format_table, pair_runs
 
 GPT2 = "openai-community/gpt2"

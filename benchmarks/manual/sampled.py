@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 
 from .. import accuracy, federation
-from ..fleet_tasks import SAMPLED_TASKS
+from ..tasks.fleet_tasks import SAMPLED_TASKS
 from .cross_device import compute_ratio, list_gaps
 from .policy import Setup, describe_task
 from .results import TIMES, Benchmark, Figures, Results, format_mean, format_table

@@ -1,11 +1,11 @@
-"""Accuracy and traffic on the tasks of `benchmarks.table_tasks`."""
+"""Accuracy and traffic on the tasks of `benchmarks.tasks.table_tasks`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
 from .. import accuracy, federation
-from ..table_tasks import FLOAT32_TASKS, FLOAT64_TASKS, TASKS
+from ..tasks.table_tasks import FLOAT32_TASKS, FLOAT64_TASKS, TASKS
 from .cross_device import compute_ratio, list_gaps
 from .policy import Setup
 from .results import (

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from benchmarks import allocation, real_models
+from benchmarks import allocation
+from benchmarks.tasks import real_models
 
 pytestmark = pytest.mark.ci
 

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from benchmarks import accuracy, fragments
-from benchmarks.fleet_tasks import TASKS
+from benchmarks.tasks.fleet_tasks import TASKS
 from simulations.data.plays import text_dataset
 
 pytestmark = pytest.mark.ci

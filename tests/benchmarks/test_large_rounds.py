@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from benchmarks import large_rounds
-from benchmarks.process_monitor import ProcessMonitor
+from benchmarks.tools.process_monitor import ProcessMonitor
 from tests.support.platforms import posix_only
 
 pytestmark = pytest.mark.ci

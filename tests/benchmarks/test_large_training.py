@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.large_tasks import TASKS
 from benchmarks.manual import large_training
 from benchmarks.manual.fine_tuning import PLAIN_LINKS
 from benchmarks.manual.large_training import EMBEDDING
+from benchmarks.tasks.large_tasks import TASKS
 
 pytestmark = pytest.mark.ci
 

@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks import accuracy, sensitive_tasks
+from benchmarks import accuracy
 from benchmarks.manual import precise
 from benchmarks.manual.results import Results
+from benchmarks.tasks import sensitive_tasks
 
 
 @pytest.mark.parametrize(

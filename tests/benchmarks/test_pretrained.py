@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from benchmarks import pretrained
-from benchmarks.pretrained_models import Samples, SquareAdapter, Task
+from benchmarks.tasks.pretrained_models import Samples, SquareAdapter, Task
 
 pytestmark = pytest.mark.ci
 

@@ -9,7 +9,7 @@ import pytest
 import fl_lowrank as fll
 from benchmarks import rate_distortion
 from benchmarks.rate_distortion import Point
-from benchmarks.updates import flattened, gaussian, real_update, student
+from benchmarks.tasks.updates import flattened, gaussian, real_update, student
 from fl_lowrank.compressors import COMPRESSORS
 
 pytestmark = pytest.mark.ci

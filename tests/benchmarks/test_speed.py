@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks import speed
-from benchmarks.updates import layer
+from benchmarks.tasks.updates import layer
 
 pytestmark = pytest.mark.ci
 

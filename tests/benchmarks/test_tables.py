@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks import accuracy
-from benchmarks.table_tasks import TASKS
+from benchmarks.tasks.table_tasks import TASKS
 
 
 @pytest.mark.ci

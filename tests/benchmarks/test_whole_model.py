@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks import whole_model
-from benchmarks.large_models import Pretrained, Synthetic, parse_model
+from benchmarks.tasks.large_models import Pretrained, Synthetic, parse_model
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 
 pytestmark = pytest.mark.ci

@@ -8,7 +8,7 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks import accuracy, fleet_tasks, large_tasks
+from benchmarks import accuracy
 from benchmarks.manual import (
     comparison,
     cross_device,
@@ -20,6 +20,7 @@ from benchmarks.manual import (
 from benchmarks.manual.catalog import load_results
 from benchmarks.manual.fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from benchmarks.manual.large_training import EMBEDDING, NETWORKS, UNLIMITED_LINKS
+from benchmarks.tasks import fleet_tasks, large_tasks
 from fl_lowrank.compare.effect import compute_standard_error
 
 

@@ -11,7 +11,7 @@ import functools
 import pytest
 from torch import Tensor
 
-from benchmarks.updates import local_update
+from benchmarks.tasks.updates import local_update
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Compressor
 from simulations.data import load_dataset

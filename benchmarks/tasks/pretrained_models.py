@@ -28,7 +28,7 @@ from torch.nn.functional import interpolate
 
 from simulations.data import load_dataset
 
-_SPEECHES = Path(__file__).parents[1] / "examples/finetuning/finetuning/plays.jsonl"
+_SPEECHES = Path(__file__).parents[2] / "examples/finetuning/finetuning/plays.jsonl"
 DINO = "facebook/dinov2-small"
 _LENGTH = 32  # tokens per text sample
 _ALPHA = 0.3  # concentration of the Dirichlet label distribution

@@ -13,7 +13,7 @@ from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, one_hot
 from simulations.data import Dataset, load_dataset
 from simulations.data.partition import Indices
 
-from .federation import Task, build_mlp, load_partitions
+from ..federation import Task, build_mlp, load_partitions
 from .large_tasks import adam
 
 _RANK, _ADAPTER_SCALE, _ADAPTER_ROUNDS = 8, 2.0, 50

@@ -10,7 +10,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
-from .federation import Federation, Outcome, Settings, build_mlp
+from ..federation import Federation, Outcome, Settings, build_mlp
 from .methods import State, read_replies, run_on_grid
 
 #: The fraction of the hidden units that a client trains, by its index.

@@ -19,7 +19,7 @@ from simulations.data import Dataset
 from simulations.data.partition import Indices
 from simulations.data.plays import load_shakespeare
 
-from .federation import Task, build_mlp, measure_in_batches, sgd
+from ..federation import Task, build_mlp, measure_in_batches, sgd
 from .large_tasks import adam
 
 _CONTEXT = 12  # characters from which the next one is predicted

@@ -24,7 +24,7 @@ from sklearn.preprocessing import PolynomialFeatures
 from simulations.data import Dataset
 from simulations.data.partition import Indices
 
-from .federation import Federation, Outcome, Settings, Task, build_mlp
+from ..federation import Federation, Outcome, Settings, Task, build_mlp
 from .large_tasks import adam
 from .methods import State, run_on_grid
 

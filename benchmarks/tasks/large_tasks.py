@@ -21,8 +21,8 @@ from torch.nn.functional import interpolate, mse_loss
 from simulations.data import Dataset
 from simulations.data.partition import Indices
 
+from ..federation import Optimizer, Task, build_mlp, load_partitions, sgd
 from . import segmentation
-from .federation import Optimizer, Task, build_mlp, load_partitions, sgd
 from .pretrained_models import (
     DINO,
     LastBlocks,

@@ -26,8 +26,8 @@ from torch import nn
 from fl_lowrank.clients import CompressedClient
 from fl_lowrank.compare.pairing import Pairing
 
-from .federation import Federation, Outcome, Settings
-from .legacy import Proxy
+from ..federation import Federation, Outcome, Settings
+from ..legacy import Proxy
 
 
 def _read_weights(model: nn.Module) -> NDArrays:

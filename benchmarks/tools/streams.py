@@ -23,8 +23,8 @@ import torch
 from rich.table import Table
 from torch import Tensor, nn
 
-from benchmarks import segmentation
-from benchmarks.updates import flattened
+from benchmarks.tasks import segmentation
+from benchmarks.tasks.updates import flattened
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.rng import Rng
 from fl_lowrank.tools.report.measuring import nmse

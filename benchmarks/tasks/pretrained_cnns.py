@@ -23,7 +23,7 @@ from torch.nn.functional import cross_entropy, interpolate
 from fl_lowrank.compare.pairing import Pairing
 from simulations.data import load_dataset
 
-from .federation import Settings, measure_in_batches
+from ..federation import Settings, measure_in_batches
 
 #: The name of each network's weights in timm.
 NETWORKS = {

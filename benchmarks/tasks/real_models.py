@@ -11,7 +11,7 @@ import os
 
 from torch import Tensor
 
-from benchmarks.updates import local_update
+from benchmarks.tasks.updates import local_update
 from simulations.data import load_dataset
 from simulations.data.dataset import DATA_VARIABLE
 

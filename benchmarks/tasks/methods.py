@@ -18,7 +18,7 @@ from fl_lowrank.compare.pairing import Pairing
 from fl_lowrank.strategies import FedBuff
 from fl_lowrank.strategies.inner.recipients import samples_freely
 
-from .federation import Federation, Outcome, Settings
+from ..federation import Federation, Outcome, Settings
 
 State = dict[str, Tensor]
 

@@ -1,0 +1,1 @@
+"""The models, data and training methods on which the benchmarks run."""

@@ -33,7 +33,6 @@ OTHER_MACHINE = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("compressor", FIRST.values(), ids=str)
 def test_every_class_passes_the_contract_checks(compressor: Compressor) -> None:
     """This quick variant omits statistical checks, and extreme shapes and values."""

@@ -55,6 +55,27 @@ def test_rsvd_is_near_optimal() -> None:
     assert error(x, send(Rsvd(6, num_iterations=3), x)) <= 1.001 * best
 
 
+@pytest.mark.parametrize("num_iterations", [1, 2, 5])
+def test_powersgd_matches_subspace_iteration(num_iterations: int) -> None:
+    x = harmonic(60, 48)
+    start = fll.rng.stream(39).normal(48, 4)
+    power = torch.linalg.matrix_power(x @ x.T, num_iterations - 1)
+    basis = torch.linalg.qr(power @ x @ start.double()).Q
+    y = send(PowerSgd(4, num_iterations), x, state={"right": start})
+    torch.testing.assert_close(y, basis @ basis.T @ x)
+
+
+def test_powersgd_balances_its_factors_after_a_cold_and_a_warm_start() -> None:
+    """A chained quantizer has a larger error on unbalanced factors."""
+    x = harmonic(60, 48)
+    state: State = {}
+    for round_ in range(2):
+        left, right, state = PowerSgd(4).factorise(x, 4, state, fll.rng.stream(round_))
+        singular_values = torch.linalg.svdvals(left @ right.T)[:4]
+        for factor in (left, right):
+            torch.testing.assert_close(factor.T @ factor, singular_values.diag())
+
+
 def test_warm_started_powersgd_converges_to_the_optimum() -> None:
     x = harmonic(60, 48)
     best = error(x, send(Svd(6), x))

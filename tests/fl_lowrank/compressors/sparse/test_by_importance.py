@@ -129,7 +129,6 @@ def test_inclusion_probabilities_are_capped_proportions(k: int) -> None:
             assert float(ratio.max() / ratio.min()) < 1.001, name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("uniform", [0.05, 1.0])
 @pytest.mark.parametrize("name", kinds_of_weights())
 def test_zeta_holds_for_all_weights_exactly(uniform: float, name: str) -> None:

@@ -164,6 +164,27 @@ def test_sums_by_round_direction_and_purpose() -> None:
     assert ledger.round(3)["bytes_up"] == 0
 
 
+def test_each_byte_metric_sums_its_own_messages() -> None:
+    ledger = Ledger(
+        [
+            Entry(1, "a", "down", "train", 1, 100, socket_up=10, socket_down=1000),
+            Entry(1, "a", "up", "train", 2, 200, socket_up=20, socket_down=2000),
+            Entry(1, "a", "down", "evaluate", 4, 400, socket_up=40, socket_down=4000),
+            Entry(1, "a", "up", "evaluate", 8, 800, socket_up=80, socket_down=8000),
+        ]
+    )
+    assert {k: v for k, v in ledger.round(1).items() if k.startswith("bytes")} == {
+        "bytes_down": 1,
+        "bytes_up": 2,
+        "bytes_down_evaluate": 4,
+        "bytes_up_evaluate": 8,
+        "bytes_down_dense": 100 + 400,
+        "bytes_up_dense": 200,
+        "bytes_up_socket": 150,
+        "bytes_down_socket": 15_000,
+    }
+
+
 def test_the_round_log_shows_only_the_main_metrics() -> None:
     ledger = Ledger(moments={1: {"up": 1, "up_dense": 2, "down": 3, "down_dense": 4}})
     metrics = MetricRecord({"loss": 0.5} | ledger.round(1))

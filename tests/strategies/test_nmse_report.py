@@ -69,6 +69,14 @@ def test_the_input_includes_the_residual(uplink):
         residual = x - decoded
 
 
+def test_a_round_reports_the_mean_over_its_clients():
+    updates = [{"a": 0.01 * noise(i, SHAPE) ** i, "b": 0.0} for i in (1, 3, 5)]
+    squares = np.sort([np.square(update["a"]).ravel() for update in updates])
+    dropped = squares[:, :-50].sum(1) / squares.sum(1)
+    errors, _, _ = run("a: topk(k=50); *: identity()", updates)
+    assert errors[0] == pytest.approx(dropped.mean(), rel=2e-3)
+
+
 def test_the_input_of_ef21_is_the_difference_to_its_state():
     errors, changes, _ = run(TOPK, feedback="ef21")
     x = flatten(UPDATE.values())

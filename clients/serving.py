@@ -10,7 +10,13 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.compat import servers
-from fl_lowrank.errors import CompressionError, ProtocolError, SettingError, WireError
+from fl_lowrank.errors import (
+    CompressionError,
+    InputError,
+    ProtocolError,
+    SettingError,
+    WireError,
+)
 from fl_lowrank.feedback_state import client as protocol
 from fl_lowrank.feedback_state.update_statistics import read_num_examples
 from fl_lowrank.flower.conversions import single_array_record, wrap_bytes_in_record
@@ -245,7 +251,7 @@ class Responder(NamedTuple):
             group.commit_or_roll_back()
             return reply
         model = Model(dict(reply.content.array_records.items()), received)
-        if request.is_from_older_server and not servers.can_read(model, request):
+        if _needs_plain_reply(model, request):
             group.commit_or_roll_back()
             return reply  # uncompressed
 
@@ -280,6 +286,26 @@ def _read_update_weight(reply: Message, request: Request) -> float | None:
     return None
 
 
+def _needs_plain_reply(model: Model, request: Request) -> bool:
+    """Return whether an older server can read a reply only as the app has built it.
+
+    Raises
+    ------
+    InputError
+        If such a reply could disclose personal arrays.
+    """
+    if not request.is_from_older_server or servers.can_read(model, request):
+        return False
+    if request.personal:
+        msg = (
+            "expected only arrays of numbers, found text or another format. With a "
+            "server before release 0.7, such a reply cannot keep the arrays of "
+            "personal= on the client, so nothing was sent. Upgrade the server"
+        )
+        raise InputError(msg)
+    return True
+
+
 def _seed_by_content(request: Request, model: Model) -> Request:
     """Return the request with a seed that differs between clients, but not runs."""
     floats = (name for name, x in model.views.items() if x.dtype.kind == "f")
@@ -303,7 +329,7 @@ def _compress_evaluation_reply(
         if request.server.supports(CORRECTIONS):  # for the server's ledger
             reply.content[OMITTED_KEY] = ConfigRecord({OMITTED_KEY: model.num_bytes})
         return reply
-    if request.is_from_older_server and not servers.can_read(model, request):
+    if _needs_plain_reply(model, request):
         return reply
     # No residual would make up for an error in these arrays.
     all_exact = replace(request, exact=("*",))

@@ -7,7 +7,7 @@ from itertools import combinations, permutations, product
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from fl_lowrank.clients import CompressionMod
@@ -18,10 +18,11 @@ from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.slices import find_slices
 from fl_lowrank.legacy.arrays import name_statistics
 from fl_lowrank.plan import relations
-from fl_lowrank.protocol_versions import NEWEST
+from fl_lowrank.protocol_versions import NEWEST, PLANS
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.requests import TRAIN, Request
+from fl_lowrank.wire.requests import EVALUATE, REFUSAL_KEY, REQUEST_KEY, TRAIN, Request
+from tests.support import mod_requests
 from tests.support.list_apps import APIS, ListApp
 from tests.support.random_arrays import noise
 
@@ -379,3 +380,27 @@ def test_the_reply_to_an_evaluation_warns_too(caplog):
         [Message(content, n, "evaluate") for n in grid.get_node_ids()]
     )
     assert caplog.text.count(POSSIBLY_SENT) == 1
+
+
+@pytest.mark.parametrize("purpose", [TRAIN, EVALUATE])
+@pytest.mark.parametrize("personal", [(), ("w",)])
+def test_an_older_server_gets_no_plain_reply_with_personal_arrays(purpose, personal):
+    def add_text(message, context):
+        arrays = ArrayRecord({"w": Array(LONG), "labels": Array(np.array(["a"]))})
+        metrics = MetricRecord({"num-examples": 1})
+        return Message(
+            RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message
+        )
+
+    request = mod_requests.request(
+        purpose=purpose,
+        personal=personal,
+        protocol_version=PLANS - 1,
+    )
+    context = mod_requests.Client().context
+    reply = CompressionMod()(mod_requests.message(request.pack()), context, add_text)
+    if personal:
+        assert not reply.content.array_records
+        assert "Upgrade the server" in reply.content[REQUEST_KEY][REFUSAL_KEY]
+    else:
+        np.testing.assert_equal(reply.content["arrays"]["w"].numpy(), LONG)

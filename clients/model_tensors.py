@@ -79,6 +79,8 @@ def match_tensors(
             if not state.keys() >= set(names or tensors):
                 _report_frozen_default(model, tensors, context)
             return tensors
+    if names is None:  # the adapters may differ in rank
+        _report_frozen_default(model, {}, context)
     msg = (
         f"build_gradient_fn: expected the model's arrays {_describe(expected)}, found "
         f"{_describe(arrays)}; pass the model whose state_dict() the client exchanges. "

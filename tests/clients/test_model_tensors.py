@@ -197,3 +197,17 @@ def test_a_frozen_default_adapter_warns_once_unless_the_arrays_are_identified(
         loss = compute_loss(model.requires_grad_())
         expected = torch.autograd.grad(loss, list(task.values()))
         torch.testing.assert_close(tuple(found.values()), expected)
+
+
+@pytest.mark.slow
+def test_a_frozen_default_adapter_of_another_rank_is_named_too(caplog, monkeypatch):
+    peft = pytest.importorskip("peft")
+    monkeypatch.setattr(run_log, "_logged", {})
+    model = build_lora_model(peft, "default")
+    model.add_adapter("task", peft.LoraConfig(r=3, target_modules=["0"]))
+    for name, x in model.named_parameters():
+        x.requires_grad = ".task." in name
+    arrays = peft.get_peft_model_state_dict(model, adapter_name="task")
+    with pytest.raises(InputError, match="names="):
+        build_gradient_fn(model, compute_loss)(arrays, None, None)
+    assert '"default" is frozen' in caplog.text

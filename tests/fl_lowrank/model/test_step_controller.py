@@ -11,7 +11,11 @@ import fl_lowrank as fll
 from fl_lowrank.compressors import F16, Waterfill
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.reading import split_update
-from fl_lowrank.model.step_controller import StepController, sizes_relative_to_target
+from fl_lowrank.model.step_controller import (
+    SizeTarget,
+    StepController,
+    sizes_relative_to_target,
+)
 from fl_lowrank.model.writing import Distortion
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.payloads import pack
@@ -91,6 +95,22 @@ def test_one_outlier_client_cannot_set_the_step() -> None:
     found = controller.next_request_options(codec)
     assert found["relative_step"] == pytest.approx(1.32)
     assert found["size_factor"] < 1.2
+
+
+def test_a_late_reply_counts_with_the_target_of_its_own_request() -> None:
+    """Both replies have taken 80 kB, and have met the error target."""
+    controller = StepController()
+    for asked in 10_000, 40_000:
+        target, manifest = SizeTarget(asked, (1e6,)), Manifest(nmse=0.1)
+        controller.record_reply(make_request(1.0), manifest, 8e4 / asked, 0.0, target)
+    codec = ModelCodec("waterfill(ratio=0.02, nmse=0.1)")
+    expected = {"relative_step": 1.0, "size_factor": 4.0}
+    assert controller.next_request_options(codec) == pytest.approx(expected)
+
+    # Without a reply, the options hold only as long as the target does.
+    assert controller.next_request_options(codec) == pytest.approx(expected)
+    codec = ModelCodec("waterfill(ratio=0.04, nmse=0.1)")
+    assert not any(controller.next_request_options(codec).values())
 
 
 def test_uninformative_replies_are_ignored() -> None:

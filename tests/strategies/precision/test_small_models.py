@@ -300,3 +300,21 @@ def test_a_loop_that_resumes_with_a_widened_model_keeps_its_preset(tmp_path):
     assert has_preset(
         run_front_end("CompressedGrid", wide, strategy="FedAdam", resume=path)
     )
+
+
+@pytest.mark.parametrize("settings", [{}, {"moments": True}], ids=str)
+def test_the_mean_keeps_probabilities_that_fall_by_many_decades(settings):
+    prior = np.random.default_rng(0).dirichlet([5.0] * 50, 40)
+
+    def update_posterior(arrays, site):
+        x = arrays["0"] * np.exp(-60 * (np.linspace(-1, 1, 50) - 0.01 * site) ** 2)
+        return {"0": x / x.sum(1, keepdims=True)}
+
+    grid = LoopbackGrid(app_of(update_posterior, n=lambda site: site + 1), 3)
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), **settings)
+    found = strategy.start(grid, ArrayRecord([prior]), 2).arrays["0"].numpy()
+    for _ in range(2):
+        replies = [update_posterior({"0": prior}, site)["0"] for site in range(3)]
+        prior = np.average(replies, axis=0, weights=[1, 2, 3])
+    assert prior.min() < 1e-40
+    np.testing.assert_allclose(found, prior, rtol=1e-6)

@@ -8,8 +8,10 @@ Each client trains an MLP of 26,122 parameters on 64 digits, in the server's pro
 The time is the CPU time outside the ClientApp. The stored models are the largest size
 of the checkpoint's references, as a multiple of the model's size.
 
-For release 0.9, which lacks ``replays``, put its folder on ``PYTHONPATH`` and run
-``python -P benchmarks/fleet.py sampled --variants default``.
+``python -m benchmarks.fleet large --against f62a3f5`` samples 8 of 24 and 10 of 100
+clients for 5.8 million weights, with plain Flower, this checkout and a commit.
+``million`` samples 4 of 40 clients for 1.1 million weights. These times are per round,
+in the last five of 15 rounds, and a client's time includes its training.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ from flwr.serverapp.strategy import FedAvg
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from benchmarks.round_time import ROOT, unpack_checkouts
 from benchmarks.scale import TimedApp
+from benchmarks.tools.server_load import Load, SampledFleet, measure_load_in
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.downlink.store import DEFAULT_MAX_BYTES, MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import Compressed
@@ -70,6 +74,10 @@ class Measurement(NamedTuple):
 FLEETS = {
     "sampled": [Fleet(95, 100, 12), Fleet(20, 60, 20), Fleet(100, 1000, 12)],
     "returning": [Fleet(6, 60, 60, disconnect=True)],
+}
+LARGE_FLEETS = {
+    "large": [SampledFleet(8, 24, (2048, 2048)), SampledFleet(10, 100, (2048, 2048))],
+    "million": [SampledFleet(4, 40, (1024, 256))],
 }
 VARIANTS = {
     "default": Variant({}, {}),
@@ -156,15 +164,50 @@ def measure(fleet: Fleet, variant: Variant, seed: int = 0) -> Measurement:
     return Measurement(sent, dense / sent, seconds, models, num_replies, loss)
 
 
+def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) -> None:
+    """Print a row for plain Flower, for this checkout and for a commit, per fleet."""
+    print(
+        "| Clients | Library | Server (s) | Client (s) | Stored (MB) | Uplink ratio "
+        "| Downlink ratio | Total ratio | Accuracy |\n" + "|---" * 9 + "|"
+    )
+    with unpack_checkouts(commit) as checkouts:
+        for fleet in fleets:
+            plain = measure_load_in(ROOT, fleet, seed, compressed=False)
+            _print_load(fleet, "plain Flower", plain, plain)
+            for label, folder in checkouts.items():
+                found = measure_load_in(folder, fleet, seed, compressed=True)
+                _print_load(fleet, label, found, plain)
+
+
+def _print_load(fleet: SampledFleet, label: str, found: Load, plain: Load) -> None:
+    total = (plain.bytes_up + plain.bytes_down) / (found.bytes_up + found.bytes_down)
+    print(
+        f"| {fleet.cohort} of {fleet.num_clients} | {label} "
+        f"| {found.server_seconds:.2f} | {found.client_seconds:.2f} "
+        f"| {found.stored_bytes / 1e6:.0f} | {plain.bytes_up / found.bytes_up:.1f}x "
+        f"| {plain.bytes_down / found.bytes_down:.1f}x | {total:.1f}x "
+        f"| {found.accuracy:.2f}% |",
+        flush=True,
+    )
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print a table with one row for each fleet and variant."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("fleets", choices=FLEETS)
+    parser.add_argument("fleets", choices=[*FLEETS, *LARGE_FLEETS])
     parser.add_argument("--variants", nargs="+", choices=VARIANTS)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--against", metavar="COMMIT", help="for large and million")
     args = parser.parse_args(arguments)
+    if args.fleets in LARGE_FLEETS:
+        if args.variants:
+            parser.error(f"{args.fleets} has no variants; remove --variants")
+        _print_loads(LARGE_FLEETS[args.fleets], args.seed, args.against)
+        return
+    if args.against:
+        parser.error(f"{args.fleets} measures only this checkout; remove --against")
     logging.disable(logging.WARNING)
     measure(Fleet(2, 2, 2), VARIANTS["default"])  # imports what later runs need
     gc.freeze()  # Flower collects garbage with every message

@@ -20,7 +20,8 @@ import sys
 import tempfile
 import time
 import zipfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -137,6 +138,19 @@ def measure_run(name: str, num_rounds: int, *, compresses: bool) -> list[list[fl
     return [[1e9 * t / count, b] for t, b in zip(np.diff(ends), bits, strict=True)]
 
 
+@contextmanager
+def unpack_checkouts(commit: str | None) -> Iterator[dict[str, Path]]:
+    """Yield the folders of this checkout and of a commit, by their labels."""
+    with tempfile.TemporaryDirectory() as folder:
+        checkouts = {"this checkout": ROOT}
+        if commit:
+            command = ["git", "archive", "--format=zip", commit]
+            data = subprocess.check_output(command, cwd=ROOT)
+            zipfile.ZipFile(io.BytesIO(data)).extractall(folder)
+            checkouts[commit] = Path(folder)
+        yield checkouts
+
+
 def _measure_in(checkout: Path, name: str, num_rounds: int, mode: str) -> Any:
     """Measure a run in a new process; return the means of its first and last rounds."""
     command = [
@@ -192,14 +206,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             )
         )
         return
-    with tempfile.TemporaryDirectory() as folder:
-        checkouts = {"this checkout": ROOT}
-        if options.against:
-            data = subprocess.check_output(
-                ["git", "archive", "--format=zip", options.against], cwd=ROOT
-            )
-            zipfile.ZipFile(io.BytesIO(data)).extractall(folder)
-            checkouts[options.against] = Path(folder)
+    with unpack_checkouts(options.against) as checkouts:
         for name in options.models:
             _print_comparison(
                 name, checkouts, options.rounds or ROUNDS[name], options.turns

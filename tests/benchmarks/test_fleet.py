@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.fleet import VARIANTS, Fleet, measure
+from benchmarks.tools.server_load import SampledFleet, measure_load
 
 pytestmark = pytest.mark.ci
 
@@ -16,3 +17,14 @@ def test_a_byte_limit_trades_storage_for_the_traffic_of_returning_devices() -> N
     assert default.num_replies == limited.num_replies == 28
     assert 1 < default.stored_models < limited.stored_models
     assert limited.bytes_down < default.bytes_down
+
+
+@pytest.mark.slow
+def test_the_load_of_paired_runs_has_their_bytes_and_the_stored_references():
+    fleet, model_bytes = SampledFleet(2, 6, (16,), 3), 4 * (785 * 16 + 17 * 10)
+    plain, own = (measure_load(fleet, 0, compressed=flag) for flag in (False, True))
+    assert plain.bytes_up == pytest.approx(6 * model_bytes, rel=0.05)
+    assert own.bytes_up < plain.bytes_up / 4
+    assert plain.stored_bytes == 0
+    assert model_bytes <= own.stored_bytes <= 7 * model_bytes
+    assert own.accuracy == pytest.approx(plain.accuracy, abs=1.0)

@@ -1,0 +1,132 @@
+"""The server's CPU time and storage, if each round samples clients for a large model.
+
+Earlier commits run this file too, so it imports only what release 0.15 has.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import logging
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from benchmarks.federation import Federation, Task, build_mlp
+from benchmarks.scale import TimedApp
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
+
+
+class SampledFleet(NamedTuple):
+    """Clients that train an MLP on Fashion-MNIST, with eight Adam steps per round."""
+
+    cohort: int
+    num_clients: int
+    hidden_widths: tuple[int, ...]
+    num_rounds: int = 15
+
+
+class Load(NamedTuple):
+    """The figures of a run. Times are means over the last third of the rounds."""
+
+    server_seconds: float
+    client_seconds: float
+    stored_bytes: int
+    bytes_up: int
+    bytes_down: int
+    accuracy: float
+
+
+class _PairedFedAvg(FedAvg):
+    """Samples the same clients with and without compression."""
+
+    def __init__(self, federation: Federation) -> None:
+        super().__init__(fraction_evaluate=0.0)
+        self.federation = federation
+
+    def configure_train(self, server_round: int, *arguments: Any) -> Iterable[Message]:
+        messages = super().configure_train(server_round, *arguments)
+        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
+        return [ordered[i] for i in self.federation.sample_clients(server_round)]
+
+
+def measure_load(fleet: SampledFleet, seed: int, *, compressed: bool) -> Load:
+    """Train with plain Flower or with the defaults, in this process."""
+    task = Task(
+        model=partial(build_mlp, 784, *fleet.hidden_widths, 10),
+        optimizer=lambda parameters, _: torch.optim.Adam(parameters, 5e-4, fused=True),
+        num_samples=20_000,
+        num_clients=fleet.num_clients,
+        clients_per_round=fleet.cohort,
+        num_rounds=fleet.num_rounds,
+        local_steps=8,
+    )
+    federation = Federation(task, seed)
+    model = federation.model
+    app = TimedApp(mods=[CompressionMod()] if compressed else [])
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        client = int(context.node_config["partition-id"])
+        model.load_state_dict(message.content["arrays"].to_torch_state_dict())
+        federation.train(model, client, message.content["config"]["server-round"])
+        metrics = MetricRecord({"num-examples": federation.count_examples(client)})
+        content = {"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}
+        return Message(RecordDict(content), reply_to=message)
+
+    strategy: Any = _PairedFedAvg(federation)
+    if compressed:  # with Flower's own sampling, replays would be on too
+        strategy = Compressed(strategy, seed=seed, replays=True)
+    seconds, stored_bytes, scores = [], [0], []
+    begin = 0.0
+
+    def end_round(round_: int, arrays: ArrayRecord) -> None:
+        nonlocal begin
+        if 3 * round_ > 2 * fleet.num_rounds:
+            on_server = time.process_time() - begin - app.seconds
+            seconds.append((on_server, app.seconds / fleet.cohort))
+        if compressed:
+            store = strategy._current_run.state.downlink.server.store
+            stored_bytes.append(store.ram_bytes + store.disk_bytes)
+        if federation.is_scored(round_):
+            model.load_state_dict(arrays.to_torch_state_dict())
+            scores.append(federation.score(model))
+        app.seconds = 0.0
+        begin = time.process_time()
+
+    grid = LoopbackGrid(app, fleet.num_clients, raise_errors=True)
+    initial = ArrayRecord(model.state_dict())
+    gc.freeze()  # Flower collects garbage with every message
+    strategy.start(grid, initial, fleet.num_rounds, evaluate_fn=end_round)
+    gc.unfreeze()
+    sizes = max(stored_bytes), grid.bytes_up, grid.bytes_down
+    return Load(*np.mean(seconds, axis=0), *sizes, fmean(scores))
+
+
+def measure_load_in(
+    checkout: Path, fleet: SampledFleet, seed: int, *, compressed: bool
+) -> Load:
+    """Call `measure_load` with the library of a checkout, on one thread."""
+    command = [sys.executable, "-P", __file__, json.dumps([fleet, seed, compressed])]
+    variables = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
+    output = subprocess.check_output(command, env=variables)
+    return Load(*json.loads(output.splitlines()[-1]))
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)
+    fields, seed, compressed = json.loads(sys.argv[1])
+    print(json.dumps(measure_load(SampledFleet(*fields), seed, compressed=compressed)))

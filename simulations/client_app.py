@@ -6,7 +6,6 @@ function that importance-weighted compressors need.
 
 from __future__ import annotations
 
-import functools
 import time
 from collections.abc import Mapping
 from typing import cast
@@ -20,14 +19,16 @@ from torch import Tensor, nn
 from fl_lowrank.clients import CompressionMod, ConsensusMod, load_moments, moments_of
 
 from . import require_packages
+from .client_data import has_other_data, load_samples
 from .client_failures import label_exceptions, label_exceptions_mod
 from .config import Settings
 from .connecting import PartitionInfo, report_partition
-from .data import Partitioning, load_dataset, partition_dataset
 from .decentralised import client
 from .decentralised.arguments import parse_run_arguments
 from .device_reports import DEVICE_KEY, report_device
-from .models import build_model
+from .models.state import load_state
+from .task_messages import read_spec, receive_spec_mod, report_other_data
+from .task_spec import TaskSpec
 from .training import (
     OPTIMIZERS,
     channels_last,
@@ -37,8 +38,6 @@ from .training import (
     train_locally,
 )
 
-# Fraction of a client's samples that is held out for evaluation.
-_HELD_OUT = 0.1
 # Number of samples per gradient for importance weights. It is small, because each
 # search for weights evaluates several gradients.
 _GRADIENT_SAMPLES = 256
@@ -55,12 +54,12 @@ def local_gradient(
     settings = Settings.from_run_config(context.run_config)
     partition = PartitionInfo.of(context).partition
     server_round = cast(int, msg.content.config_records["config"]["server-round"])
-    x, y = _samples(settings, context, held_out=False)
+    spec = read_spec(settings, context)
+    x, y = load_samples(settings, context, spec, held_out=False)
     seed = _seed(settings.seed, partition, server_round)
     generator = torch.Generator().manual_seed(seed)
     drawn = torch.randperm(len(y), generator=generator)[:_GRADIENT_SAMPLES]
-    drawn = drawn.to(y.device)
-    model = _model(settings, parameters)
+    model = _model(settings, spec, parameters)
     return loss_gradient(model, x[drawn], y[drawn], settings.batch_size, seed)
 
 
@@ -69,14 +68,15 @@ def initial_arrays(context: Context) -> ArrayRecord:
     settings = Settings.from_run_config(context.run_config)
     if settings.initial_model == "sent":
         return ArrayRecord()
-    return ArrayRecord(_initial_model(settings).state_dict())
+    return ArrayRecord(read_spec(settings, context).build_model(settings).state_dict())
 
 
 require_packages()
 
-# `Compressed` needs the first mod, decentralised strategies need the second.
+# `Compressed` needs `CompressionMod`, decentralised strategies need `ConsensusMod`.
 app = ClientApp(
     mods=[
+        receive_spec_mod,
         CompressionMod(gradient=local_gradient, initial_arrays=initial_arrays),
         ConsensusMod(),
         label_exceptions_mod,
@@ -100,8 +100,9 @@ def train(msg: Message, context: Context) -> Message:
         )
     partition = PartitionInfo.of(context).partition
     config = msg.content.config_records["config"]
-    x, y = _samples(settings, context, held_out=False)
-    model = _received_model(settings, msg)
+    spec = read_spec(settings, context)
+    x, y = load_samples(settings, context, spec, held_out=False)
+    model = _received_model(settings, spec, msg)
     new_optimizer = OPTIMIZERS[settings.optimizer]
     optimizer = new_optimizer(model, cast(float, config["lr"]), settings.momentum)
     content = RecordDict()
@@ -130,6 +131,8 @@ def train(msg: Message, context: Context) -> Message:
             "seconds": time.perf_counter() - start,
         }
     )
+    if has_other_data(settings, context, spec):
+        report_other_data(content)
     return Message(content, reply_to=msg)
 
 
@@ -141,49 +144,27 @@ def evaluate_locally(msg: Message, context: Context) -> Message:
         return client.evaluate_agent(
             msg, context, parse_run_arguments(settings.decentralised, settings.out)
         )
-    x, y = _samples(settings, context, held_out=True)
-    loss, accuracy = evaluate(_received_model(settings, msg), x, y)
+    spec = read_spec(settings, context)
+    x, y = load_samples(settings, context, spec, held_out=True)
+    loss, accuracy = evaluate(
+        _received_model(settings, spec, msg), x, y, settings.batch_size
+    )
     metrics = MetricRecord(
         {"num-examples": len(y), "eval_loss": loss, "eval_accuracy": accuracy}
     )
     return Message(RecordDict({"metrics": metrics}), reply_to=msg)
 
 
-def _samples(
-    settings: Settings, context: Context, *, held_out: bool
-) -> tuple[Tensor, Tensor]:
-    held, used = _partition(settings.partitioning, PartitionInfo.of(context))
-    indices = held if held_out else used
-    data = load_dataset(settings.dataset, settings.train_samples)
-    # Copy the samples for each message, so that RAM and GPU hold copies only for the
-    # clients that are training.
-    device = select_device(settings.device)
-    return data.train_x[indices].to(device), data.train_y[indices].to(device)
+def _received_model(settings: Settings, spec: TaskSpec, msg: Message) -> nn.Module:
+    state = msg.content.array_records["arrays"].to_torch_state_dict()
+    return _model(settings, spec, state)
 
 
-@functools.cache
-def _partition(how: Partitioning, place: PartitionInfo) -> tuple[Tensor, Tensor]:
-    """Return the indices of a client's held-out samples and training samples."""
-    parts = partition_dataset(how, place.num_partitions)
-    indices = torch.from_numpy(parts[place.partition])
-    held, used = indices.tensor_split([max(1, int(len(indices) * _HELD_OUT))])
-    return held, used
-
-
-def _received_model(settings: Settings, msg: Message) -> nn.Module:
-    return _model(settings, msg.content.array_records["arrays"].to_torch_state_dict())
-
-
-def _initial_model(settings: Settings) -> nn.Module:
-    data = load_dataset(settings.dataset, settings.train_samples)
-    return build_model(
-        settings.model, data.sample_shape, data.num_classes, settings.seed
-    )
-
-
-def _model(settings: Settings, state: Mapping[str, Tensor]) -> nn.Module:
-    model = _initial_model(settings)
-    model.load_state_dict(state)
+def _model(
+    settings: Settings, spec: TaskSpec, state: Mapping[str, Tensor]
+) -> nn.Module:
+    model = spec.build_model(settings)
+    load_state(model, state)
     return model.to(select_device(settings.device))
 
 

@@ -26,7 +26,8 @@ from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
 
 from . import options
-from .data import DATASETS, NATURAL, PARTITIONS, Partitioning
+from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
+from .data.custom import FORMS, LOADING_ADVICE
 from .devices import DEVICES
 from .errors import SimulationError
 from .models import MODELS
@@ -86,7 +87,8 @@ class Settings(TaskSettings):
 
     dataset: str = option(
         TaskSettings.dataset,
-        "Name your own dataset as file.npz, file.py:function or module:function.",
+        "Name your own dataset as file.npz, file.py:function or module:function. "
+        + LOADING_ADVICE,
         choices=DATASETS,
         allows_source=True,
     )
@@ -96,11 +98,19 @@ class Settings(TaskSettings):
         choices=MODELS,
         allows_source=True,
     )
+    samples: str = option(
+        AUTO,
+        "Form in which the model gets your own samples: as a DataLoader gives them "
+        "(unchanged), or as float32 with channels first (converted). For your own "
+        "model and tensors, auto tries both in this order, and otherwise converts.",
+        choices=(AUTO, *FORMS),
+    )
     partition: str = option(
         "dirichlet",
         "How the data is partitioned among the clients; natural gives each client the "
-        "samples of one owner, such as a speaker.",
-        choices=(*PARTITIONS, NATURAL),
+        "samples of one owner, such as a speaker. With local, each node of a "
+        "deployment trains on its own dataset.",
+        choices=(*PARTITIONS, NATURAL, LOCAL),
     )
     alpha: float = option(
         0.5,
@@ -188,7 +198,7 @@ class Settings(TaskSettings):
     preset: str = option(
         "default",
         "Compressors of both directions, unless uplink or downlink is set: compact "
-        "sends fewer bytes and trains a little more slowly, and precise sends more.",
+        "sends fewer bytes but can cost much accuracy, and precise sends more.",
         choices=tuple(PRESETS),
     )
     initial_model: str = option(
@@ -225,7 +235,7 @@ class Settings(TaskSettings):
     decentralised: str = option(
         "",
         "Train without a global model. The value holds the arguments of one run of "
-        "`python -m simulations decentralised`. The clients are the vertices of the "
+        "`fl-lowrank simulate decentralised`. The clients are the vertices of the "
         "graph, and all other keys except timeout, out and checkpoint are ignored.",
     )
     client_speed: float = option(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import warnings
 from collections.abc import Iterable
@@ -66,6 +67,23 @@ def is_out_of_memory(error: BaseException) -> bool:
     text = str(error)
     is_of_cuda = "CUDA error: out of memory" in text or "STATUS_ALLOC_FAILED" in text
     return is_of_cuda or isinstance(error, torch.OutOfMemoryError)
+
+
+def is_memory_error(error: BaseException) -> bool:
+    """Return whether an error means that the RAM or a GPU is full."""
+    has_words = re.search("DefaultCPUAllocator|out of memory|bad_alloc", str(error))
+    return bool(has_words) or isinstance(error, MemoryError) or is_out_of_memory(error)
+
+
+def is_device_error(error: BaseException, device: torch.device) -> bool:
+    """Return whether a computation on a device has failed because of that device.
+
+    Errors about dtypes also name the device in use, so only the other one counts.
+    """
+    other = "cuda|nvidia|'CPU' backend" if device.type == "cpu" else r"\bcpu\b"
+    pattern = f"same device|CUDA error|cuDNN error|{other}"
+    is_of_torch = isinstance(error, RuntimeError | AssertionError | TypeError)
+    return is_of_torch and re.search(pattern, str(error), re.IGNORECASE) is not None
 
 
 def choose_gpu_variable() -> str:

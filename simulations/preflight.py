@@ -1,94 +1,130 @@
-"""Check before a run that the user's own dataset and model fit together."""
+"""Check before a run that the user's data and model fit, and choose their form."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from dataclasses import dataclass, replace
 
-import torch
-from flwr.app import ArrayRecord
-from torch import Tensor, nn
-from torch.nn import functional
+from fl_lowrank.defaults import AUTO
 
 from .config import Settings
-from .data import Dataset, load_dataset
+from .data import Dataset
+from .data.custom import CONVERTED, UNCHANGED, CustomDataset
 from .errors import SimulationError
-from .models import build_model
-from .seeding import seed_generators
-from .sources import describe_error, explain_errors, is_source
-from .training import SINGLE_VALUE, compute_logits
+from .server_data import load_server_data
+from .sources import is_source
+from .task_spec import TaskSpec
+from .trial import ResourceError, Trial, try_form
 
 
-def check_task(settings: Settings) -> Iterator[str]:
-    """Load the data, and try one batch of a custom task; yield lines for the log.
+@dataclass(frozen=True)
+class Decision:
+    """The spec of a run, the model's number of logits, and a warning about the form."""
+
+    spec: TaskSpec
+    num_logits: int
+    warning: str = ""
+
+
+def check_task(settings: Settings, decision: Decision | None = None) -> Iterator[str]:
+    """Yield the lines for the log about a custom task.
+
+    Without a `decision`, this function calls `decide_task`, and yields its warning too.
+    """
+    is_new = decision is None
+    decision = decision or decide_task(settings)
+    spec, num_classes = decision.spec, len(decision.spec.labels)
+    if is_source(settings.dataset):
+        data = load_server_data(replace(settings, train_samples=0))
+        assert isinstance(data, CustomDataset)
+        line = f"Dataset {settings.dataset}: {data.describe(spec.form)}"
+        if 0 < settings.train_samples <= len(data.train_y):
+            line += f"; train-samples selects {settings.train_samples:,} of them"
+        yield f"{line}."
+    if decision.num_logits > num_classes:
+        yield (
+            f"Model {settings.model} has {decision.num_logits} outputs, but the data "
+            f"have only {num_classes} classes; it can take their number as num_classes."
+        )
+    if spec.probability_modes:
+        yield (
+            f"Model {settings.model} has one output between 0 and 1, which is read as "
+            f"the probability of the class {(spec.class_names or spec.labels)[1]!r}."
+        )
+    if is_new and decision.warning:
+        yield f"Warning: {decision.warning}"
+
+
+def decide_task(settings: Settings) -> Decision:
+    """Load the data, try one batch of a custom task, and choose the samples' form.
 
     Raises `SimulationError` if the data cannot be read, or the model does not fit them.
     """
-    data = load_dataset(settings.dataset, settings.train_samples)
-    if is_source(settings.dataset):
-        line = f"Dataset {settings.dataset}: {data.description}"
-        if settings.train_samples == len(data.train_y):
-            line += f"; train-samples selects {settings.train_samples:,} of them"
-        yield f"{line}."
-    elif not is_source(settings.model):
-        return
-    model = build_model(
-        settings.model, data.sample_shape, data.num_classes, settings.seed
-    )
-    with explain_errors("model", settings.model), seed_generators(settings.seed):
-        num_outputs = _try_batch(model, data, settings.batch_size)
-        ArrayRecord(model.state_dict())  # Flower cannot send every state
-    if num_outputs > data.num_classes:
-        yield (
-            f"Model {settings.model} has {num_outputs} outputs, but the data have only "
-            f"{data.num_classes} classes; it can take their number as num_classes."
-        )
+    data = load_server_data(settings)
+    form = CONVERTED if settings.samples == AUTO else settings.samples
+    if not is_source(settings.dataset) and not is_source(settings.model):
+        return Decision(TaskSpec.of(data, form), data.num_classes)
+    warning = ""
+    if not isinstance(data, CustomDataset) or not is_source(settings.model):
+        trial = try_form(settings, data, form)
+    elif settings.samples == AUTO and data.conversion.has_tensors:
+        trial, warning = _try_both_forms(settings, data)
+    else:
+        trial = _try_or_advise(settings, data, form)
+    return Decision(trial.spec, trial.logits[-1].shape[1], warning)
 
 
-def _try_batch(model: nn.Module, data: Dataset, batch_size: int) -> int:
-    """Differentiate and evaluate one batch; return the model's number of outputs."""
-    if not any(p.requires_grad for p in model.parameters()):
-        raise SimulationError("expected trainable parameters, found none.")
-    x, y = data.train_x[:batch_size], data.train_y[:batch_size]
-    for is_training in (True, False):
-        model.train(is_training)
-        with _explain_mismatch(x), torch.set_grad_enabled(is_training):
-            logits = compute_logits(model, x)
-        _check_logits(logits, y, data.num_classes)
-        if is_training:
-            with _explain_mismatch(x):
-                functional.cross_entropy(logits, y).backward()
-    return logits.shape[1]
-
-
-@contextmanager
-def _explain_mismatch(x: Tensor) -> Iterator[None]:
+def _try_both_forms(settings: Settings, data: CustomDataset) -> tuple[Trial, str]:
+    """Return the first trial that passes, and a warning if the choice matters."""
+    list_changes = data.conversion.list_changes
+    changes = list_changes(data.train_x) or list_changes(data.test_x)
     try:
-        yield
-    except Exception as error:
-        remedy = "Adapt the samples or the model, which can take input_shape"
-        if SINGLE_VALUE in str(error):
-            remedy = "BatchNorm needs a batch-size of at least 2"
-        elif "to have 3 channels, but got 1" in str(error):
-            remedy = "Repeat the grey channel three times, or replace the first layer"
+        unchanged = try_form(settings, data, UNCHANGED)
+    except SimulationError as error:
+        if isinstance(error, ResourceError) or not changes:
+            raise
+        return _try_converted(settings, data, error), ""
+    converted = _try_quietly(settings, data, CONVERTED) if changes else None
+    if converted is None or converted.has_same_outputs(unchanged):
+        return unchanged, ""
+    return unchanged, (
+        f"Model {settings.model} gets the samples unchanged, but also accepts them "
+        f"converted ({', '.join(changes)}), with different outputs. If the model "
+        "expects that conversion, as in release 0.15, pass --samples converted. "
+        "--samples unchanged removes this warning."
+    )
+
+
+def _try_converted(settings: Settings, data: Dataset, first: SimulationError) -> Trial:
+    """Try the converted samples after the unchanged ones have failed with `first`."""
+    try:
+        return try_form(settings, data, CONVERTED)
+    except SimulationError as second:
+        if str(first) == str(second):
+            raise
+        prefix = f"model {settings.model}: "
         raise SimulationError(
-            f"a batch of {len(x)} samples of shape {tuple(x.shape[1:])} and dtype "
-            f"{x.dtype} failed with {describe_error(error)}. {remedy}."
+            f"{prefix}both forms of the samples failed. With unchanged samples, "
+            f"{str(first).removeprefix(prefix)} With converted samples, "
+            f"{str(second).removeprefix(prefix)}"
+        ) from second
+
+
+def _try_or_advise(settings: Settings, data: Dataset, form: str) -> Trial:
+    """Try one form; an error names the other form if the model accepts that one."""
+    try:
+        return try_form(settings, data, form)
+    except SimulationError as error:
+        other = UNCHANGED if form == CONVERTED else CONVERTED
+        if isinstance(error, ResourceError) or not _try_quietly(settings, data, other):
+            raise
+        raise SimulationError(
+            f"{error} Or pass --samples {other}, a form that the model accepts."
         ) from error
 
 
-def _check_logits(logits: object, y: Tensor, num_classes: int) -> None:
-    expected = (len(y), num_classes, *y.shape[1:])
-    if isinstance(logits, Tensor):
-        shape = tuple(logits.shape)
-        fits_labels = len(shape) > 1 and (shape[0], *shape[2:]) == y.shape
-        if fits_labels and shape[1] >= num_classes:
-            return
-        found = f"shape {shape}"
-    else:
-        found = f"a {type(logits).__name__}"
-    raise SimulationError(
-        f"expected an output of shape {expected} for {len(y)} samples and "
-        f"{num_classes} classes, found {found}; return one tensor with a logit for "
-        "each class, whose number the model can take as num_classes."
-    )
+def _try_quietly(settings: Settings, data: Dataset, form: str) -> Trial | None:
+    try:
+        return try_form(settings, data, form)
+    except SimulationError:
+        return None

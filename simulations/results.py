@@ -2,8 +2,8 @@
 
 A run's folder holds config.json (run config and versions), partition.json, rounds.jsonl
 (one line per round; round 0 is before training), time.json (the wall time) and, after a
-failure, error.json. In an experiment's root folder, settings.json maps folder names to
-the labels in tables.
+failure, error.json. A single run also has model.pt. In an experiment's root folder,
+settings.json maps folder names to the labels in tables.
 
 If a run was resumed from a checkpoint with different settings, config.json has two more
 entries: `since`, the first round with the current settings, and `earlier`, a list of
@@ -23,10 +23,14 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, Protocol
 
+import torch
+from torch import nn
+
 import fl_lowrank
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.runtime.system import retry_while_in_use
 
+from .data.custom import CONVERTED
 from .errors import SimulationError
 
 _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
@@ -35,7 +39,8 @@ _LONGEST_NAME = 100
 _NAMES = "settings.json"
 _ROUNDS = "rounds.jsonl"
 _TIME = "time.json"
-_FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json")
+MODEL_FILE = "model.pt"
+_FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json", MODEL_FILE)
 
 #: Settings that say where a run takes place; they affect results only by rounding.
 PLACE_SETTINGS = frozenset({"out", "checkpoint", "device"})
@@ -43,6 +48,8 @@ PLACE_SETTINGS = frozenset({"out", "checkpoint", "device"})
 DURATION_SETTINGS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict"})
 #: The key of the data's hash in config.json, and among the compared settings.
 DATA_HASH = "data_hash"
+#: The key of the samples' form in config.json. The setting of that name may be auto.
+FORM = "samples"
 
 Round = dict[str, Any]
 
@@ -80,6 +87,7 @@ class RunFolder:
         first_round: float | None = None,
         arrays: Mapping[str, Sequence[int]] | None = None,
         data_hash: str | None = None,
+        form: str | None = None,
     ) -> None:
         """Write config.json and partition.json before the first round.
 
@@ -103,6 +111,8 @@ class RunFolder:
         }
         if data_hash is not None:
             config[DATA_HASH] = data_hash
+        if form is not None:
+            config[FORM] = form
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
         if first_round is not None:
@@ -147,6 +157,20 @@ class RunFolder:
     def write_rounds(self, rounds: Sequence[Round]) -> None:
         """Replace rounds.jsonl atomically."""
         self._replace(_ROUNDS, "".join(json.dumps(entry) + "\n" for entry in rounds))
+
+    def write_model(self, model: nn.Module) -> None:
+        """Save a model's state dict for the CPU, unless the run is one of several."""
+        if self.path is None:
+            return
+        row = self.path.parent
+        if self.path.name.startswith("seed-") and (row.parent / _NAMES).is_file():
+            return
+        state = model.state_dict()  # with the metadata that `load_state_dict` reads
+        for name, x in state.items():
+            state[name] = x.cpu().contiguous()
+        new = self.path / f"{MODEL_FILE}.new"
+        torch.save(state, new)
+        retry_while_in_use(partial(new.replace, self.path / MODEL_FILE))
 
     def _is_truncated(self) -> bool:
         """Return whether the last line is incomplete, as after a killed process."""
@@ -231,8 +255,9 @@ def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
 
 
 def stored_settings(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the run config of a config.json, with the data's hash if there is one."""
+    """Return the run config of a config.json, with the data's form and any hash."""
     settings = dict(config["run_config"])
+    settings[FORM] = config.get(FORM, CONVERTED)
     if DATA_HASH in config:
         settings[DATA_HASH] = config[DATA_HASH]
     return settings
@@ -242,12 +267,14 @@ def changed_settings(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[
     """List the settings in which two runs differ.
 
     File paths, the device, and settings that only one of the runs has, are ignored.
-    The data's hash is listed only if no other setting explains its change.
+    The data's hash and form are listed only if no other setting explains their change.
     """
     shared = before.keys() & now.keys() - PLACE_SETTINGS
     changed = {key for key in shared if before[key] != now[key]}
     if changed & {"dataset", "train-samples"}:
         changed.discard(DATA_HASH)
+    if changed & {"dataset", "model"} or AUTO in (before.get(FORM), now.get(FORM)):
+        changed.discard(FORM)
     return sorted(changed)
 
 

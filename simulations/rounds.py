@@ -7,17 +7,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flwr.app import ArrayRecord, MetricRecord
-from torch import nn
+from torch import Tensor, nn
 
 from fl_lowrank.strategies import Ledger
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint, read_progress
 from fl_lowrank.tools.testing import TimedGrid
 
 from .config import Settings
-from .data import Dataset
+from .data import TEXTS
+from .models.state import load_state
 from .results import Round, RunFolder
 from .strategy import Annealed
-from .training import evaluate, select_device
+from .training import compute_scores, select_server_device
 
 
 @dataclass(frozen=True)
@@ -64,16 +65,14 @@ class RoundRecorder:
     def __init__(
         self,
         model: nn.Module,
-        data: Dataset,
+        test_set: tuple[Tensor, Tensor],
         strategy: Annealed,
         folder: RunFolder,
         settings: Settings,
         clock: TimedGrid | None = None,
     ) -> None:
-        # The server of a cluster may lack the GPU that its clients need.
-        device = select_device("cpu" if settings.device == "cpu" else "auto")
-        self._model = model.to(device)
-        self._test = data.test_x.to(device), data.test_y.to(device)
+        self._model = model.to(select_server_device(settings.device))
+        self._test = test_set
         self._strategy = strategy
         self._folder = folder
         self._settings = settings
@@ -131,6 +130,11 @@ class RoundRecorder:
     def _evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
         if not self._settings.evaluates_after(server_round):
             return MetricRecord()
-        self._model.load_state_dict(arrays.to_torch_state_dict())
-        loss, accuracy = evaluate(self._model, *self._test)
-        return MetricRecord({"accuracy": accuracy, "loss": loss})
+        load_state(self._model, arrays.to_torch_state_dict())
+        if server_round == self._settings.num_rounds:
+            self._folder.write_model(self._model)
+        scores = compute_scores(self._model, *self._test, self._settings.batch_size)
+        measured = MetricRecord({"accuracy": scores.accuracy, "loss": scores.loss})
+        if self._settings.dataset not in TEXTS:
+            measured["balanced_accuracy"] = scores.balanced_accuracy
+        return measured

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Result
 
 from fl_lowrank.flower.internals import is_deployed
+from fl_lowrank.strategies import overrides
 from fl_lowrank.strategies.nodes.waiting import unwrap_grid
 from fl_lowrank.tools.testing import TimedGrid
 
@@ -19,16 +21,25 @@ from . import require_packages
 from .client_failures import FailFastGrid
 from .config import Settings
 from .connecting import wait_for_clients
-from .data import Dataset, hash_dataset, load_dataset, partition_dataset
+from .data import (
+    LOCAL,
+    TEXTS,
+    Dataset,
+    partition_dataset,
+)
 from .data import partition_statistics as statistics_of
+from .data.partition import HELD_OUT_FRACTION, count_held_out
 from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
 from .errors import SimulationError
-from .models import build_model
-from .preflight import check_task
+from .preflight import check_task, decide_task
 from .results import RunFolder, existing_checkpoint
 from .rounds import RoundRecorder, StoredProgress
+from .server_data import hash_server_data, load_server_data, with_original_form
+from .sources import is_source
 from .strategy import build_strategy
+from .task_messages import TaskGrid
+from .task_spec import TaskSpec
 
 require_packages()
 app = ServerApp()
@@ -51,7 +62,9 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
             asked = parse_run_arguments(settings.decentralised, settings.out)
             checkpoint = Path(settings.checkpoint) if settings.checkpoint else None
             return run_decentralised(grid, asked, settings.timeout, checkpoint)
-        return _run(grid, settings, folder)
+        option = "initial-model='seed'" if is_deployed() else "--initial-model seed"
+        with overrides.activate(replace(overrides.active, initial_model_option=option)):
+            return _run(grid, settings, folder)
     except Exception as error:
         folder.write_error(error)
         raise
@@ -60,24 +73,26 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
 def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     random.seed(settings.seed)  # Flower's strategies sample nodes with `random`
     strategy = build_strategy(settings)
-    for line in check_task(settings):
-        logger.info("%s", line)
-    data = load_dataset(settings.dataset, settings.train_samples)
-    model = build_model(
-        settings.model, data.sample_shape, data.num_classes, settings.seed
-    )
+    spec = _specify_task(with_original_form(settings, folder))
+    data, data_hash = load_server_data(settings), hash_server_data(settings)
+    is_local = settings.partition == LOCAL
+    if is_source(settings.dataset) and not is_local:
+        spec = replace(spec, data_hash=data_hash)
+    if is_source(settings.dataset) or is_source(settings.model) or is_local:
+        grid = TaskGrid(grid, spec)
+    model = spec.build_model(settings)
     initial = ArrayRecord(model.state_dict())
     before = existing_checkpoint(strategy.checkpoint)
     done = None if before is None else StoredProgress.read(before, initial)
     num_clients = wait_for_clients(grid, settings.timeout, for_all=done is None)
-    statistics = _partition_statistics(num_clients, settings, data)
+    statistics = _describe_data(num_clients, settings, data)
     first_round = None if done is None else done.round + 1
     shapes = {name: array.shape for name, array in initial.items()}
-    data_hash = hash_dataset(settings.dataset, settings.train_samples)
-    folder.write_start(settings, statistics, first_round, shapes, data_hash)
+    folder.write_start(settings, statistics, first_round, shapes, data_hash, spec.form)
     innermost = unwrap_grid(grid)
     clock = innermost if isinstance(innermost, TimedGrid) else None
-    rounds = RoundRecorder(model, data, strategy, folder, settings, clock)
+    test_set = data.to_form(data.test_x, spec.form), data.test_y
+    rounds = RoundRecorder(model, test_set, strategy, folder, settings, clock)
     if done is not None:
         rounds.resume_from(done)
     result = strategy.start(
@@ -97,6 +112,36 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     return result
 
 
+def _specify_task(settings: Settings) -> TaskSpec:
+    """Decide how the model gets the data, and log that."""
+    decision = decide_task(settings)
+    for line in check_task(settings, decision):
+        logger.info("%s", line)
+    if decision.warning:
+        logger.warning("%s", decision.warning)
+    return decision.spec
+
+
+def _describe_data(
+    num_clients: int, settings: Settings, data: Dataset
+) -> dict[str, Any]:
+    """Log how the data are divided, and return the content of partition.json."""
+    if settings.partition == LOCAL:
+        logger.info("Partition local: %d clients, each with its own data", num_clients)
+        statistics: dict[str, Any] = {"partition": LOCAL, "num_clients": num_clients}
+    else:
+        statistics = _partition_statistics(num_clients, settings, data)
+    logger.info(
+        "Each client holds out a tenth of its samples for evaluation, and never "
+        "trains on them, even if no client evaluates"
+    )
+    statistics["held_out_fraction"] = HELD_OUT_FRACTION
+    if settings.dataset not in TEXTS:
+        counts = data.test_y.bincount(minlength=data.num_classes)
+        statistics["test_class_counts"] = counts.tolist()
+    return statistics
+
+
 def _partition_statistics(
     num_clients: int, settings: Settings, data: Dataset
 ) -> dict[str, Any]:
@@ -114,4 +159,4 @@ def _partition_statistics(
         statistics["label_entropy_bits_mean"],
         statistics["label_entropy_bits_all"],
     )
-    return statistics
+    return statistics | {"num_held_out": sum(count_held_out(len(p)) for p in parts)}

@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from logging import WARNING
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -15,14 +15,13 @@ from torch.nn import functional
 
 from fl_lowrank.flower.internals import log
 
-from .devices import NO_GPU, find_cuda_problem
+from .devices import NO_GPU, find_cuda_problem, is_memory_error
 from .errors import SimulationError, choose
 from .models import is_builtin
+from .models.outputs import compute_logits, get_device
 from .seeding import seed_generators
 
 _EVALUATION_BATCH_SIZE = 256
-#: BatchNorm's error for one sample with a 1 x 1 feature map, as in a ResNet on digits.
-SINGLE_VALUE = "Expected more than 1 value per channel"
 
 PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
@@ -50,6 +49,11 @@ def select_device(name: str = "auto") -> torch.device:
     if problem != NO_GPU:
         log(WARNING, "Training on the CPU, because %s.", problem)
     return torch.device("cpu")
+
+
+def select_server_device(name: str) -> torch.device:
+    """Return the server's device; a cluster's server may lack its clients' GPU."""
+    return select_device("cpu" if name == "cpu" else "auto")
 
 
 class Optimizer(Protocol):
@@ -118,30 +122,40 @@ def train_locally(
 
     Batches and dropout depend only on the seed. A nonzero `steps` overrides `epochs`.
     `precision` is the dtype of matrix multiplications; parameters, sums and optimizer
-    steps are always float32.
+    steps are always float32. Only one batch at a time moves to the model's device.
     """
     x = channels_last(model, x)
     model.train()
+    device, parameters = get_device(model), list(model.parameters())
     losses = []
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
     with seed_generators(seed):
         for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
             batch = chosen.to(y.device)
             try:
-                with autocast_to(precision, y.device):
+                with autocast_to(precision, device):
                     logits = compute_logits(model, x[batch])
-                    loss = functional.cross_entropy(logits, y[batch])
-            except ValueError as error:
-                if len(batch) < batch_size and SINGLE_VALUE in str(error):
-                    continue  # BatchNorm cannot train on one leftover sample
+                    loss = functional.cross_entropy(logits, y[batch].to(device))
+            except Exception as error:
+                is_leftover = len(batch) == 1 and min(batch_size, len(y)) > 1
+                if is_leftover and not is_memory_error(error):
+                    continue  # BatchNorm, or a layer after `squeeze()`, needs two
                 raise
             optimizer.zero_grad()
             loss.backward()
+            _densify_gradients(parameters)
             optimizer.step()
             losses.append(loss.detach())
     if is_builtin(model):
         model.to(memory_format=torch.contiguous_format)
     return float(torch.stack(losses).mean())
+
+
+def _densify_gradients(parameters: Iterable[nn.Parameter]) -> None:
+    """Convert the sparse gradients of embeddings, which AdamW rejects."""
+    for p in parameters:
+        if p.grad is not None and p.grad.is_sparse:
+            p.grad = p.grad.to_dense()
 
 
 def _batches(count: int, size: int, seed: int) -> Iterator[Tensor]:
@@ -163,7 +177,6 @@ def loss_gradient(
     model.train()
     x = channels_last(model, x)
     trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
-    parameters = list(trainable.values())
     totals: dict[str, Tensor] = {}
     # Batches of equal size, with the two samples that BatchNorm may need.
     num_batches = math.ceil(len(y) / (batch_size or len(y)))
@@ -171,42 +184,61 @@ def loss_gradient(
     batches = zip(x.tensor_split(num_batches), y.tensor_split(num_batches), strict=True)
     with seed_generators(seed):
         for batch_x, batch_y in batches:
-            loss = functional.cross_entropy(compute_logits(model, batch_x), batch_y)
-            gradients: tuple[Tensor | None, ...] = torch.autograd.grad(
-                loss, parameters, allow_unused=True
-            )
-            for name, gradient in zip(trainable, gradients, strict=True):
-                if gradient is None:
+            model.zero_grad()
+            logits = compute_logits(model, batch_x)
+            # Reentrant checkpointing rejects `torch.autograd.grad`.
+            functional.cross_entropy(logits, batch_y.to(logits.device)).backward()
+            for name, p in trainable.items():
+                if p.grad is None:
                     continue
                 if name not in totals:
-                    totals[name] = torch.zeros_like(trainable[name])
-                totals[name].add_(gradient, alpha=len(batch_y) / len(y))
+                    totals[name] = torch.zeros_like(p)
+                totals[name].add_(p.grad, alpha=len(batch_y) / len(y))
+    model.zero_grad()
     return totals
+
+
+class Scores(NamedTuple):
+    """The mean cross-entropy, the accuracy, and the mean recall of the classes."""
+
+    loss: float
+    accuracy: float
+    balanced_accuracy: float
+
+
+def evaluate(
+    model: nn.Module, x: Tensor, y: Tensor, batch_size: int = _EVALUATION_BATCH_SIZE
+) -> tuple[float, float]:
+    """Return the mean cross-entropy and the accuracy, as in `compute_scores`."""
+    return compute_scores(model, x, y, batch_size)[:2]
 
 
 @torch.no_grad()
 @seed_generators(0)  # functional dropout may stay active in evaluation mode
-def evaluate(model: nn.Module, x: Tensor, y: Tensor) -> tuple[float, float]:
-    """Return the mean cross-entropy and the accuracy."""
+def compute_scores(model: nn.Module, x: Tensor, y: Tensor, batch_size: int) -> Scores:
+    """Evaluate a model, with one batch at a time on its device.
+
+    `batch_size` limits the batches of a user's model, whose needs are unknown.
+    """
     model.eval()
-    x = channels_last(model, x)
-    loss, correct = 0.0, 0
-    for batch_x, batch_y in zip(
-        x.split(_EVALUATION_BATCH_SIZE), y.split(_EVALUATION_BATCH_SIZE), strict=True
-    ):
-        logits = compute_logits(model, batch_x)
-        loss += float(functional.cross_entropy(logits, batch_y, reduction="sum"))
-        correct += int((logits.argmax(dim=1) == batch_y).sum())
-    return loss / y.numel(), correct / y.numel()
-
-
-def compute_logits(model: nn.Module, x: Tensor) -> Tensor:
-    """Call a model on a copy of a batch, which the model may change in place."""
-    output = model(x.clone())
-    logits: Tensor = getattr(output, "logits", output)  # as in GoogLeNet
-    if len(x) == 1 and isinstance(logits, Tensor) and logits.ndim == 1:
-        return logits[None]  # the model's `squeeze()` has removed the batch axis
-    return logits
+    x, y = channels_last(model, x), y.cpu()
+    size = _EVALUATION_BATCH_SIZE
+    if not is_builtin(model):
+        size = min(size, batch_size)
+    loss, predictions = 0.0, []
+    for batch_x, batch_y in zip(x.split(size), y.split(size), strict=True):
+        if len(batch_x) == 1 < size and not is_builtin(model):
+            # The model's `squeeze()` would remove the batch axis.
+            logits = compute_logits(model, torch.cat([batch_x, batch_x]))[:1]
+        else:
+            logits = compute_logits(model, batch_x)
+        labels = batch_y.to(logits.device)
+        loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
+        predictions.append(logits.argmax(dim=1).cpu())
+    sizes = y.flatten().bincount()
+    hits = y[torch.cat(predictions) == y].bincount(minlength=len(sizes))
+    recalls = hits[sizes > 0].double() / sizes[sizes > 0]
+    return Scores(loss / y.numel(), int(hits.sum()) / y.numel(), float(recalls.mean()))
 
 
 def autocast_to(precision: str, device: torch.device) -> torch.autocast:

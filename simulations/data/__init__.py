@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from .dataset import Dataset
-from .load import DATASETS, TEXTS, hash_dataset, load_dataset
-from .partition import NATURAL, PARTITIONS, Partitioning, partition_dataset
+from .load import DATASETS, TEXTS, hash_dataset, load_dataset, load_unconverted
+from .partition import LOCAL, NATURAL, PARTITIONS, Partitioning, partition_dataset
 from .statistics import partition_statistics
 
 __all__ = [
     "DATASETS",
+    "LOCAL",
     "NATURAL",
     "PARTITIONS",
     "TEXTS",
@@ -16,6 +17,7 @@ __all__ = [
     "Partitioning",
     "hash_dataset",
     "load_dataset",
+    "load_unconverted",
     "partition_dataset",
     "partition_statistics",
 ]

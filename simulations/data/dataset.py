@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -38,13 +39,26 @@ class Dataset:
         """Shape of one sample."""
         return tuple(self.train_x.shape[1:])
 
+    def to_form(self, x: Tensor, form: str) -> Tensor:
+        """Return some of the samples in a form; built-in samples have only one."""
+        return x
+
+    def iterate_converted(self, x: Tensor) -> Iterator[Tensor]:
+        """Yield samples in the converted form, without a copy of all at once."""
+        yield x
+
     def compute_hash(self) -> str:
-        """Return the SHA-256 of the samples, labels and owners, with their shapes."""
+        """Return the SHA-256 of the converted samples, the labels and the owners."""
         digest = hashlib.sha256()
         for x in self.train_x, self.train_y, self.test_x, self.test_y, self.owners:
-            if x is not None:
-                digest.update(repr(tuple(x.shape)).encode())
-                digest.update(x.contiguous().numpy().data)
+            if x is None:
+                continue
+            has_samples = x is self.train_x or x is self.test_x
+            chunks = self.iterate_converted(x) if has_samples else [x]
+            for index, chunk in enumerate(chunks):
+                if index == 0:
+                    digest.update(repr((len(x), *chunk.shape[1:])).encode())
+                digest.update(chunk.contiguous().numpy().data)
         return digest.hexdigest()
 
     def limited(self, train_samples: int) -> Dataset:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from ..errors import choose
 from ..sources import is_source
 from .cifar import load_cifar
-from .custom import load_custom_dataset
+from .custom import CONVERTED, CustomDataset, Role, load_custom_dataset
 from .dataset import Dataset
 from .digits import load_digits
 from .fashion_mnist import load_fashion_mnist
@@ -45,14 +45,38 @@ def load_dataset(name: str, train_samples: int = 0) -> Dataset:
     """Load a dataset by name or source; the result is cached per process.
 
     ``train_samples=0`` keeps all samples. The tensors are shared, so do not modify
-    them.
+    them. The samples of a source are converted.
     """
-    if is_source(name):
-        return load_custom_dataset(name).limited(train_samples)
-    return choose(DATASETS, name, "dataset")().limited(train_samples)
+    if not is_source(name):
+        return choose(DATASETS, name, "dataset")().limited(train_samples)
+    whole = load_custom_dataset(name, Role.PARTITIONED)
+    data = whole.limited(train_samples)
+    return Dataset(
+        data.to_form(data.train_x, CONVERTED),
+        data.train_y,
+        data.to_form(data.test_x, CONVERTED),
+        data.test_y,
+        data.num_classes,
+        data.owners,
+        whole.describe(CONVERTED),
+    )
+
+
+def load_unconverted(
+    name: str, train_samples: int, role: Role = Role.PARTITIONED
+) -> Dataset:
+    """Load a dataset like `load_dataset`, but leave the user's samples as they are."""
+    if not is_source(name):
+        return load_dataset(name, train_samples)
+    return _limit(load_custom_dataset(name, role), train_samples)
+
+
+@functools.cache
+def _limit(data: CustomDataset, train_samples: int) -> Dataset:
+    return data.limited(train_samples)
 
 
 @functools.cache
 def hash_dataset(name: str, train_samples: int) -> str:
-    """Return the hash of the data that `load_dataset` returns."""
-    return load_dataset(name, train_samples).compute_hash()
+    """Return the hash of a dataset, which is the same for both forms."""
+    return load_unconverted(name, train_samples).compute_hash()

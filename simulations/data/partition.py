@@ -25,13 +25,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import SimulationError, choose
-from .load import TEXTS, load_dataset
+from .load import TEXTS, load_unconverted
 
 if TYPE_CHECKING:
     from flwr_datasets.partitioner import Partitioner
 
 Indices = NDArray[np.int64]
 MIN_PARTITION_SIZE = 10
+#: Fraction of a client's samples that is held out for its evaluation.
+HELD_OUT_FRACTION = 0.1
 #: Names the folder of `share_partitions`.
 _FOLDER_VARIABLE = "FL_LOWRANK_PARTITIONS"
 
@@ -85,6 +87,8 @@ PARTITIONS: dict[str, Callable[[Partitioning, Indices], Partitioner]] = {
 }
 #: The partition with one client per owner in the dataset.
 NATURAL = "natural"
+#: No partitioning: each node of a deployment has a training set of its own.
+LOCAL = "local"
 
 
 @functools.cache
@@ -126,7 +130,7 @@ def _locate(folder: Path, how: Partitioning, num_clients: int) -> Path:
 
 
 def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:
-    data = load_dataset(how.dataset, how.train_samples)
+    data = load_unconverted(how.dataset, how.train_samples)
     rng = np.random.default_rng((how.seed, num_clients))
     if how.scheme == NATURAL:
         return _by_owner(how.dataset, data.owners, num_clients, rng)
@@ -153,6 +157,11 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
             f"than {MIN_PARTITION_SIZE}: use fewer clients or more train-samples."
         )
     return tuple(parts)
+
+
+def count_held_out(num_samples: int) -> int:
+    """Return how many of a client's samples it never trains on."""
+    return max(1, int(num_samples * HELD_OUT_FRACTION))
 
 
 def count_usable_owners(owners: Tensor) -> int:

@@ -6,14 +6,22 @@ import inspect
 from collections.abc import Callable
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from ..devices import is_device_error
 from ..errors import SimulationError
 from ..sources import open_source
 
+#: Usual names of the argument for the length of a sample's last axis.
+_WIDTH_NAMES = ("input_dim", "input_size", "in_features", "num_features")
+
 
 def build_custom_model(
-    source: str, input_shape: tuple[int, ...], num_classes: int, seed: int
+    source: str,
+    input_shape: tuple[int, ...],
+    num_classes: int,
+    seed: int,
+    dtype: torch.dtype,
 ) -> nn.Module:
     """Call the function or class that a source names; return its model on the CPU."""
     with open_source("model", source, seed) as build:
@@ -28,23 +36,37 @@ def build_custom_model(
                 f"expected a torch.nn.Module as result, found {type(model).__name__}."
             )
         if any(map(nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
-            model.eval()  # lazy layers create their weights in the first call
-            model(torch.zeros(2, *input_shape))
+            _create_lazy_weights(model, torch.zeros(2, *input_shape, dtype=dtype))
         return model.cpu()
+
+
+def _create_lazy_weights(model: nn.Module, x: Tensor) -> None:
+    """Call a model once, on the GPU only if its own code creates tensors there."""
+    model.eval()
+    try:
+        model.cpu()(x)
+    except RuntimeError as error:
+        if not is_device_error(error, x.device) or not torch.cuda.is_available():
+            raise
+        model.cuda()(x.cuda())
 
 
 def _call_builder(
     build: Callable[..., object], input_shape: tuple[int, ...], num_classes: int
 ) -> object:
-    """Pass `num_classes` if it is accepted, and `input_shape` only if it is named."""
+    """Pass `num_classes` if accepted, `input_shape` if named, a width if required."""
     signature = inspect.signature(build)
     offered = {"input_shape": input_shape, "num_classes": num_classes}
     named = {k: value for k, value in offered.items() if k in signature.parameters}
+    for name, parameter in signature.parameters.items():
+        if name in _WIDTH_NAMES and parameter.default is parameter.empty:
+            named[name] = input_shape[-1] if input_shape else 1
     try:
         signature.bind(**named)
     except TypeError as error:
         raise SimulationError(
-            f"{error}; only num_classes and input_shape are passed, so name a function "
+            f"{error}; only num_classes, input_shape and the length of the last axis "
+            f"({', '.join(_WIDTH_NAMES)}) are passed, so name a function "
             "that supplies the other arguments."
         ) from error
     if any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values()):

@@ -49,14 +49,19 @@ MODELS: dict[str, Architecture] = {
 
 
 def build_model(
-    name: str, input_shape: tuple[int, ...], num_classes: int, seed: int
+    name: str,
+    input_shape: tuple[int, ...],
+    num_classes: int,
+    seed: int,
+    dtype: torch.dtype = torch.float32,
 ) -> nn.Module:
     """Build a model by name or source; its initial weights depend only on the seed.
 
-    `input_shape` is (channels, height, width), or (features,) for `logistic`.
+    `input_shape` is (channels, height, width), or (features,) for `logistic`. `dtype`
+    is that of the samples.
     """
     if is_source(name):
-        return build_custom_model(name, input_shape, num_classes, seed)
+        return build_custom_model(name, input_shape, num_classes, seed, dtype)
     architecture = choose(MODELS, name, "model")
     if architecture.needs_images and len(input_shape) != 3:
         raise SimulationError(

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
+from fl_lowrank.defaults import AUTO
+
 from ..command import check_unused
+from ..config import Settings
 from ..errors import SimulationError
-from ..results import RunFolder, changed_settings, stored_settings
+from ..results import FORM, RunFolder, changed_settings, stored_settings
+from ..sources import is_source
 
 AnyRun = TypeVar("AnyRun")
 
@@ -76,6 +80,20 @@ class RequestedRun:
                 f"{found} holds a run with a different {', '.join(other)}: choose "
                 "another --name, or pass the same settings."
             )
+
+
+def with_stored_form(settings: Settings, root: Path) -> Settings:
+    """Give a run the form of the samples that its task has had in an experiment."""
+    if settings.samples != AUTO or not is_source(settings.dataset):
+        return settings
+    row = Path(settings.out).parent
+    folders = sorted(path.parent for path in root.rglob("config.json"))
+    for folder in sorted(folders, key=lambda folder: folder.parent != row):
+        stored = stored_settings(RunFolder(folder).read("config.json") or {})
+        task = stored.get("dataset"), stored.get("model")
+        if task == (settings.dataset, settings.model):
+            return replace(settings, samples=stored[FORM])
+    return settings
 
 
 def runs_to_do(

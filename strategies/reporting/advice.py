@@ -17,6 +17,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, USUAL_REASONS, Mode, Reason
 
+from .. import overrides
 from ..incoming.replies import ParsedReply
 from ..ledger import Direction, Ledger, format_size
 from .error_floor import WINDOW, ErrorFloorDetector
@@ -79,6 +80,11 @@ _INITIAL_MODEL = (
     "%s: the initial model makes up %s of the %s that were sent. If clients can build "
     "or load it themselves, these lines raise the overall ratio to about %.0fx, unless "
     "clients join late:\n\t%s"
+)
+_INITIAL_MODEL_OPTION = (
+    "%s: the initial model makes up %s of the %s that were sent. Clients can build it "
+    "themselves, which raises the overall ratio to about %.0fx, unless clients join "
+    "late: set %s"
 )
 _NO_REPLAYS = (
     "%s: clients that have attended different rounds need separate encodings of each "
@@ -340,12 +346,13 @@ class Advice:
             has_mod=not self.is_legacy,
             is_secure=self.is_secure,
         )
+        option = overrides.active.initial_model_option
         self.warn_once(
-            _INITIAL_MODEL,
+            _INITIAL_MODEL_OPTION if option else _INITIAL_MODEL,
             format_size(size),
             format_size(total),
             (dense_up + dense_down - cost.up) / (total - size),
-            "\n\t".join(lines),
+            option or "\n\t".join(lines),
             level=INFO,
         )
         is_most = {"up": 2 * cost.up > sent_up, "down": 2 * cost.down > sent_down}

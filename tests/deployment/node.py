@@ -59,6 +59,10 @@ class Node:
         }
         self._loop: subprocess.Popen[bytes] | None = None
 
+    def add_config(self, text: str) -> None:
+        """Extend the node config, before the start."""
+        self._command[-1] += f" {text}"
+
     def start(self) -> None:
         """Start the SuperNode under its supervisor loop."""
         with self.log_path.open("ab") as log:

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from PIL import Image
-from sklearn.datasets import load_digits
+from sklearn.datasets import load_digits, load_wine
 
 from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
@@ -18,15 +18,27 @@ from simulations.runner.in_process import train_over_loopback
 from tests.support import simulation_runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "own-data.md").read_text("utf-8")
-NPZ, IMAGES, SITES = re.findall(
-    r"```python\n(.*?)```\s+```sh\npython -m simulations (.*?)\n", PAGE, re.DOTALL
+NPZ, TABLE, IMAGES, SITES = re.findall(
+    r"```python\n(.*?)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
 )
 
 
 def prepare_npz():
     code, command = NPZ
     exec(code, {})
-    return [*command.split(), "--num-clients", "3"]
+    return command.split()
+
+
+def prepare_table():
+    code, command = TABLE
+    Path("tabular.py").write_text(code)
+    x, y = load_wine(return_X_y=True, as_frame=True)
+    x.iloc[::9, 0] = np.nan
+    x = x.assign(
+        cellar=["north", "south"] * 89, year=1990, label=y.map("wine {}".format)
+    )
+    x.to_csv("table.csv", index=False)
+    return command.split()
 
 
 def prepare_images():
@@ -54,20 +66,27 @@ def _enter_users_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     yield
-    for name in "task", "sites":
+    for name in "task", "sites", "tabular":
         sys.modules.pop(name, None)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("prepare", "num_clients"),
-    [(prepare_npz, 3), (prepare_images, 3), (prepare_sites, 8)],
+    [(prepare_table, 10), (prepare_images, 3), (prepare_sites, 8)],
 )
 def test_a_recipe_learns(prepare, num_clients, tmp_path):
     (run,) = read_arguments([*prepare(), "--num-rounds", "4"]).runs
     assert run.num_clients == num_clients
     train_over_loopback(run.num_clients, replace(run.settings, out=str(tmp_path)))
     assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.6
+
+
+@pytest.mark.ci
+def test_the_first_command_reaches_the_stated_accuracy(tmp_path):
+    (run,) = read_arguments(prepare_npz()).runs
+    train_over_loopback(run.num_clients, replace(run.settings, out=str(tmp_path)))
+    assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.9
 
 
 @pytest.mark.slow(minutes=2)

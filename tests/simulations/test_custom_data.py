@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from types import SimpleNamespace
 from zipfile import ZipFile
 
 import numpy as np
@@ -10,7 +11,7 @@ import pytest
 import torch
 
 from simulations.config import Settings
-from simulations.data import load_dataset, partition_dataset
+from simulations.data import hash_dataset, load_dataset, partition_dataset
 from simulations.data.custom import load_custom_dataset, share_datasets
 from simulations.errors import SimulationError
 from simulations.runner.arguments import read_arguments
@@ -63,6 +64,11 @@ def write_function(folder, returned):
         (np.asfortranarray(SCALED, ">f8"), SCALED, "without scaling"),
         (PIXELS.reshape(60, -1), SCALED.reshape(60, -1), "divided by 255"),
         (PIXELS[:, 0, 0] % 2, PIXELS[:, 0, 0] % 2, "without scaling"),
+        (PIXELS % 2, PIXELS % 2, "without scaling"),
+        (PIXELS.astype(np.uint16), PIXELS, "without scaling"),
+        (SCALED[..., :3], SCALED[..., :3], "shape (3, 6, 3)"),
+        (np.ones((60, 5, 6, 7)), np.ones((60, 5, 6, 7)), "shape (5, 6, 7)"),
+        (np.ones((60, 5, 5, 5)), np.ones((60, 1, 5, 5, 5)), "channel axis added"),
     ],
 )
 def test_samples_become_float32_with_channels_first(saved, expected, note, tmp_path):
@@ -104,8 +110,8 @@ def test_the_keys_of_medmnist_are_read(tmp_path):
     ("changes", "cause"),
     [
         ({"y_test": None}, "missing y_test"),
-        ({"x": np.zeros((60, 3, 8, 3))}, "ambiguous"),
-        ({"x": np.zeros((60, 8, 8, 8))}, "ambiguous"),
+        ({"x_train": None, "train_x": PIXELS, "train_data": PIXELS}, "ambiguous"),
+        ({"x_train": None, "y_train": None}, "training samples .* found x_test"),
         ({"x": np.where(LABELS == 2, np.nan, 0)}, "NaN .* 20 .* first at index 2"),
         ({"x": np.full(60, 1e300)}, "infinity"),
         ({"x": NAMES[LABELS]}, "real numbers"),
@@ -140,6 +146,11 @@ def test_an_array_beyond_the_ram_is_rejected_by_its_header(tmp_path):
     [
         ("Stream()", (4,)),
         ("Cycle(120)", (4,)),
+        ("DataLoader(pairs, 50, shuffle=True, drop_last=True)", (4,)),
+        ("DataLoader(pairs, sampler=WeightedRandomSampler(y + 1, 120))", (4,)),
+        ("DataLoader(Stream(), 7)", (4,)),
+        ("[{'file': 'a', 'Label': 'abc'[b], 'img': a} for a, b in pairs]", (4,)),
+        ("[{'digit': b, 'img': a} for a, b in pairs]", (4,)),
         ("list(zip(x.numpy(), 'abc' * 40))", (4,)),
         ("TensorDataset(torch.ones(120, 13, 8, 8), torch.eye(3)[y])", (13, 8, 8)),
         ("TensorDataset(torch.ones(120, 8, 8, 3).byte(), y)", (3, 8, 8)),
@@ -156,7 +167,24 @@ def test_each_kind_of_dataset_is_read(dataset, shape, tmp_path):
     [
         ("pairs", "expected the function to return"),
         ("(x, y), (x, y)", "to be a pair"),
-        ("DataLoader(pairs), pairs", "found a DataLoader"),
+        ("DataLoader(pairs, collate_fn=list), pairs", "its own collate_fn"),
+        ("DataLoader(pairs, None), pairs", "batch_size=None"),
+        ("{'train': pairs, 'dev': pairs}", "keys 'train', 'dev'"),
+        ("[{'ids': x, 'mask': x, 'label': 0}], pairs", "keys 'ids', 'mask', 'label'"),
+        ("[{'x': x, 'fine_label': 1, 'coarse_label': 0}], pairs", "ambiguous"),
+        ("pairs, pairs, pairs", "owner .* without a validation set"),
+        ("pairs, pairs, DataLoader(pairs)", "owner .* without a validation set"),
+        ("__import__('pandas').DataFrame(x.numpy()), pairs", "DataFrame.*#a-table"),
+        ("[(np.array([0.5, True], object), 0)], pairs", "dtype object"),
+        ("[((x[0], x[0, :2]), 0)], pairs", "one tensor.* tuple of length 2"),
+        (
+            "[Subset(Cycle(9, class_to_idx={'b': i}), [0]) for i in (1, 0)]",
+            "same class folders",
+        ),
+        (
+            "ConcatDataset(Cycle(9, class_to_idx={c: 0}) for c in 'ab'), pairs",
+            "same class folders",
+        ),
         ("[(x[0], 0), (x[1, :2], 1)], pairs", r"shape \(2,\) at index 1"),
         ("[(x[0], 'a'), (x[1], np.nan)], pairs", "nan at index 1"),
         ("pairs, pairs, [1, 2]", "an owner for each of 120"),
@@ -168,6 +196,70 @@ def test_each_kind_of_dataset_is_read(dataset, shape, tmp_path):
 def test_an_unusable_function_is_rejected(returned, cause, tmp_path):
     with pytest.raises(SimulationError, match=cause):
         load_dataset(write_function(tmp_path, returned))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "2, sampler=SubsetRandomSampler([7, 2, 9]), drop_last=True",
+        "sampler=[7, 2, 9]",
+        "batch_sampler=[[7, 2], [9, 7]]",
+    ],
+)
+def test_a_sampler_selects_the_samples(options, tmp_path):
+    returned = f"dict(validation=DataLoader(pairs, {options}), train=pairs)"
+    data = load_dataset(write_function(tmp_path, returned))
+    assert data.test_x[:, 0].tolist() == [28, 8, 36]
+    assert "validation serves as the test set" in data.description
+
+
+def test_a_first_sample_of_integers_truncates_no_other(tmp_path):
+    source = write_function(tmp_path, "[[([1, 2], 0), ([0.5, 3], 1)]] * 2")
+    assert load_dataset(source).train_x.tolist() == [[1, 2], [0.5, 3]]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "train_x train_y test_x test_y",
+        "trainX trainY testX testY",
+        "features_train targets_train features_val targets_val",
+        "data labels test_data test_labels",
+    ],
+)
+def test_usual_keys_are_read(keys, tmp_path):
+    arrays = PIXELS, LABELS, PIXELS[1:3], LABELS[1:3]
+    np.savez(tmp_path / "a.npz", **dict(zip(keys.split(), arrays, strict=True)))
+    data = load_dataset(str(tmp_path / "a.npz"))
+    assert (len(data.train_y), data.test_y.tolist()) == (60, [1, 2])
+
+
+def test_a_single_set_is_split_by_class(tmp_path):
+    for name in "ab":
+        np.savez(
+            tmp_path / name, X=np.arange(63), y=np.repeat(range(4), [50, 10, 2, 1])
+        )
+    data, again = (load_dataset(str(tmp_path / f"{name}.npz")) for name in "ab")
+    assert data.train_y.bincount().tolist() == [40, 8, 1, 1]
+    assert sorted(torch.cat([data.train_x, data.test_x])[:, 0]) == list(range(63))
+    assert torch.equal(data.test_x, again.test_x)
+    assert "split 80 to 20" in data.description
+
+
+def test_float32_samples_are_counted_once(tmp_path, monkeypatch):
+    memory = SimpleNamespace(available=1.2 * SCALED.nbytes)
+    monkeypatch.setattr("psutil.virtual_memory", lambda: memory)
+    assert len(load_dataset(write_npz(tmp_path, SCALED)).train_x) == 60
+
+
+def test_the_hash_is_that_of_all_converted_samples(tmp_path):
+    source = write_npz(tmp_path, np.tile(PIXELS.transpose(0, 2, 3, 1), (1, 15, 15, 1)))
+    assert hash_dataset(source, 0) == load_dataset(source).compute_hash()
+
+
+def test_a_table_gets_the_recipe():
+    with pytest.raises(SimulationError, match=r"loading function.*#a-table"):
+        Settings(dataset="table.csv")
 
 
 def test_only_the_natural_partition_follows_the_owners(tmp_path):

@@ -9,12 +9,14 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from simulations.config import Settings
 from simulations.data import hash_dataset, load_dataset
 from simulations.data.custom import load_custom_dataset
 from simulations.errors import SimulationError
 from simulations.models import build_model
+from simulations.models.state import load_state
 from simulations.preflight import check_task
 from simulations.report.notes import notes
 from simulations.report.summary import read_summaries
@@ -102,6 +104,7 @@ def test_an_ordinary_module_learns_in_a_federation(
     ("expression", "shape"),
     [
         ("lambda: Linear(2, 3)", (3, 2)),
+        ("lambda input_dim, num_features=3: Linear(input_dim, num_features)", (3, 5)),
         (
             "lambda input_shape, num_classes=1: Linear(*input_shape, num_classes)",
             (7, 5),
@@ -120,6 +123,7 @@ def test_a_builder_gets_the_arguments_that_it_takes(expression, shape, tmp_path)
     [
         ("lambda: flat(60, 10)", r"shape \(1, 8, 8\) .* cannot be multiplied"),
         ("lambda: flat(64, 9)", r"10 classes, found shape \(16, 9\)"),
+        ("lambda: flat(64, 1)", r"10 classes, found shape \(16, 1\)"),
         ("lambda: Conv2d(3, 10, 8)", "Repeat the grey channel"),
         ("lambda: Sequential(Flatten(), GRU(64, 10))", "found a tuple"),
         ("lambda: flat(64, 10).requires_grad_(False)", "trainable parameters"),
@@ -131,6 +135,64 @@ def test_a_builder_gets_the_arguments_that_it_takes(expression, shape, tmp_path)
 def test_a_mismatch_is_explained_before_the_run(expression, cause, tmp_path):
     with pytest.raises(SimulationError, match=cause):
         list(check_task(Settings(model=write_builder(tmp_path, expression))))
+
+
+class Checkpointed(nn.Sequential):
+    def forward(self, x):
+        return checkpoint(self[1], self[0](x), use_reentrant=True)
+
+
+class Squeezing(nn.Linear):
+    def forward(self, x):
+        return super().forward(x).squeeze().log_softmax(dim=1)
+
+
+@pytest.mark.filterwarnings("ignore:.*(jit.script|requires_grad)")
+@pytest.mark.parametrize(
+    ("build", "dtype"),
+    [
+        (lambda: Checkpointed(nn.Linear(2, 8), nn.Linear(8, 2)), torch.float32),
+        (lambda: torch.jit.script(nn.BatchNorm1d(2)), torch.float32),
+        (lambda: Squeezing(2, 2), torch.float32),
+        (lambda: nn.EmbeddingBag(2, 2, sparse=True), torch.int64),
+    ],
+)
+def test_a_model_that_passes_one_batch_does_not_fail_later(build, dtype):
+    model, y = build(), torch.arange(17) % 2
+    x = torch.stack([y, y], dim=1).to(dtype)
+    assert loss_gradient(model, x, y, 8).keys() == dict(model.named_parameters()).keys()
+    optimizer = OPTIMIZERS["adamw"](model, 0.3, 0)
+    train_locally(model, optimizer, x, y, batch_size=8, seed=0, epochs=15)
+    assert evaluate(model, x, y, 8)[1] == 1
+
+
+def test_averaged_integers_and_module_versions_are_loaded():
+    model, versions = nn.Module(), []
+    model.register_buffer("table", torch.tensor([7, -3, 2**61 - 1, 0]))
+    model.register_load_state_dict_pre_hook(lambda *args: versions.append(args[3]))
+    mean = torch.tensor([7, -3, 2**61 - 1, 5], dtype=torch.float64) * (1 - 1e-15)
+    load_state(model, {"table": mean})
+    assert model.table.tolist() == [7, -3, 2**61 - 1, 5]
+    assert versions == [{"version": 1}]
+
+
+class CreatesState(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.head = nn.Linear(64, 10)
+
+    def forward(self, x):
+        assert len(x) <= 4
+        return self.head(x.flatten(1) + torch.zeros(64).to("cuda"))
+
+
+@pytest.mark.gpu
+def test_a_model_may_create_tensors_on_the_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda index: "GPU")
+    task = {"model": f"{__name__}:CreatesState", "train_samples": 200, "batch_size": 4}
+    train_over_loopback(2, Settings(**task, num_rounds=2, out=str(tmp_path)))
+    assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.5
+    assert torch.load(tmp_path / "model.pt", weights_only=True)["head.bias"].is_cpu
 
 
 def test_surplus_outputs_are_reported(tmp_path):

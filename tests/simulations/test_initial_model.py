@@ -14,6 +14,7 @@ from simulations import client_app
 from simulations.config import Settings
 from simulations.results import Round, RunFolder
 from simulations.server_app import run_federated
+from simulations.task_spec import TaskSpec
 
 pytestmark = pytest.mark.slow
 
@@ -35,11 +36,11 @@ def train(
     """Train three clients; one may build a model that differs in the last bit."""
     settings = replace(settings, out=str(folder))
     grid = LoopbackGrid(client_app.app, 3, run_config=settings.to_run_config())
-    build, receivers = client_app._initial_model, list[Message]()
+    build, receivers = TaskSpec.build_model, list[Message]()
     grid.on_request = receivers.append
 
-    def build_elsewhere(settings: Settings) -> torch.nn.Module:
-        model = build(settings)
+    def build_elsewhere(spec: TaskSpec, settings: Settings) -> torch.nn.Module:
+        model = build(spec, settings)
         is_due = grid.exchange >= (other_from_exchange or float("inf"))
         if is_due and receivers[-1].metadata.dst_node_id == grid.node_ids[0]:
             for x in model.parameters():
@@ -47,7 +48,7 @@ def train(
         return model
 
     with monkeypatch.context() as patch:
-        patch.setattr(client_app, "_initial_model", build_elsewhere)
+        patch.setattr(TaskSpec, "build_model", build_elsewhere)
         run_federated(grid, settings)
     return RunFolder(folder).read_rounds()[1:]
 

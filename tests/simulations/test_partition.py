@@ -30,7 +30,6 @@ def _entropy(partitioning: Partitioning) -> float:
     return float(partition_statistics(parts, labels, 10)["label_entropy_bits_mean"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheme", PARTITIONS)
 def test_partitions_are_disjoint_and_reproducible(scheme: str) -> None:
     parts = partition_dataset(_partitioning(scheme=scheme), NUM_CLIENTS)

@@ -2,24 +2,63 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
 import numpy as np
 import torch
 from torch import Tensor
 
 from ...errors import SimulationError
-from .raw import Array, Split
+from .raw import Array, Role, Split
 
 _MAX_NAMED = 10
 
 
+@dataclass(frozen=True)
+class Classes:
+    """The classes of a dataset, in the order of their numbers.
+
+    `labels` are the user's labels, as text. `names` are those of ``class_to_idx``, if
+    the dataset has any. `label_width` is the length of a one-hot row, and otherwise 1.
+    """
+
+    labels: tuple[str, ...]
+    names: tuple[str, ...] = ()
+    label_width: int = 1
+
+    def match(self, server: Classes) -> list[int]:
+        """Return the server's number for each class, or raise `SimulationError`."""
+        if not self.names and 1 < self.label_width < len(server.labels):
+            raise SimulationError(
+                f"expected one-hot labels for the server's {len(server.labels)} "
+                f"classes, found {self.label_width} columns; use integers or text."
+            )
+        own, known = self.names or self.labels, server.names or server.labels
+        # If only one side has names, labels must do, unless a missing folder may have
+        # shifted those of this side.
+        is_complete = not server.names and self.labels == server.labels
+        if set(own).isdisjoint(known) and (not self.names or is_complete):
+            own, known = self.labels, server.labels
+        numbers = {label: number for number, label in enumerate(known)}
+        if unknown := [label for label in own if label not in numbers]:
+            raise SimulationError(
+                f"expected the server's classes ({_format_classes(np.array(known))}), "
+                f"found {_format_classes(np.array(unknown))}; correct these labels, or "
+                "add samples with them to the server's dataset."
+            )
+        return [numbers[label] for label in own]
+
+
 def convert_labels(
-    train: Split, test: Split, notes: list[str]
-) -> tuple[Tensor, Tensor, int]:
-    """Return the training and test labels and the number of classes; note changes.
+    train: Split, test: Split, names: Mapping[Any, str], role: Role, notes: list[str]
+) -> tuple[Tensor, Tensor, Classes]:
+    """Return the training and test labels and the classes; note changes.
 
     Both sets are numbered together, in sorted order, because either may lack a class.
     """
-    train_y, test_y = _read_classes(train), _read_classes(test)
+    train_y, test_y = read_labels(train), read_labels(test)
     widths = train.labels[0].size, test.labels[0].size
     if min(widths) > 1 and widths[0] != widths[1]:
         raise SimulationError(
@@ -27,7 +66,7 @@ def convert_labels(
             f"set and {widths[1]} in the test set; encode both sets together."
         )
     trained, tested = set(train_y.tolist()), set(test_y.tolist())
-    if len(trained) < 2:
+    if len(trained) < 2 and role is not Role.SITE:
         raise SimulationError(
             f"expected at least two classes in the {train.name}, found only the label "
             f"{_format_classes(train_y)}."
@@ -46,7 +85,10 @@ def convert_labels(
     if unseen := list(tested - trained):
         notes.append(f"no training sample has {_format_classes(np.array(unseen))}")
     y = torch.from_numpy(numbers.astype(np.int64))
-    return y[: len(train_y)], y[len(train_y) :], len(classes)
+    labels = classes.tolist()
+    named = tuple(names[x] for x in labels) if names.keys() >= set(labels) else ()
+    found = Classes(tuple(map(str, labels)), named, widths[0])
+    return y[: len(train_y)], y[len(train_y) :], found
 
 
 def convert_owners(owners: Array, num_samples: int, notes: list[str]) -> Tensor:
@@ -65,7 +107,7 @@ def convert_owners(owners: Array, num_samples: int, notes: list[str]) -> Tensor:
     return torch.from_numpy(numbers.astype(np.int64))
 
 
-def _read_classes(split: Split) -> Array:
+def read_labels(split: Split) -> Array:
     """Return one integer or string for each sample."""
     y, what = split.labels, f"labels of the {split.name}"
     _check_values(what, y)

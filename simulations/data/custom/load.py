@@ -6,54 +6,80 @@ import functools
 import hashlib
 import os
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from ...errors import SimulationError
-from ...sources import explain_errors, is_npz, is_source, open_source, require_file
-from ..dataset import SPLIT_SEED, Dataset
-from .labels import convert_labels, convert_owners
+from ...sources import (
+    explain_errors,
+    find_file,
+    is_npz,
+    is_source,
+    open_source,
+    require_file,
+)
+from ..dataset import SPLIT_SEED
+from .dataset import CustomDataset
+from .labels import Classes, convert_labels, convert_owners
 from .npz import read_npz
 from .pytorch import read_datasets
-from .raw import Array, Split
-from .samples import convert_samples
+from .raw import LOADING_ADVICE, Array, Role, Split
+from .samples import Conversion, read_samples
 
 #: Names the folder of `share_datasets`.
 _FOLDER_VARIABLE = "FL_LOWRANK_SHARED_DATASETS"
 
 
 @functools.cache
-def load_custom_dataset(source: str) -> Dataset:
-    """Read and convert the data of an NPZ file or a function."""
-    if folder := os.environ.get(_FOLDER_VARIABLE):
+def load_custom_dataset(source: str, role: Role = Role.PARTITIONED) -> CustomDataset:
+    """Read and check the data of an NPZ file or a function."""
+    if role is Role.PARTITIONED and (folder := os.environ.get(_FOLDER_VARIABLE)):
         with suppress(FileNotFoundError):
-            path = _locate(folder, source)
-            return Dataset(**torch.load(path, mmap=True, weights_only=True))
+            fields = torch.load(_locate(folder, source), mmap=True, weights_only=True)
+            fields["conversion"] = Conversion(**fields["conversion"])
+            fields["classes"] = Classes(**fields["classes"])
+            return CustomDataset(**fields)
     if is_npz(source):
         with explain_errors("dataset", source):
             notes: list[str] = []
-            return _convert(*read_npz(require_file(source), notes), None, notes)
+            train, test = read_npz(require_file(source), role, notes)
+            return _build_dataset(train, test, None, {}, role, notes)
+    if os.path.exists(source) and not find_file(source):  # a path with a colon
+        raise SimulationError(
+            f"dataset {source}: expected an NPZ file or a function. {LOADING_ADVICE}"
+        )
     with open_source("dataset", source, SPLIT_SEED) as load:
         notes = ["samples are read once, so random augmentation is not repeated"]
-        return _convert(*read_datasets(load()), notes)
+        return _build_dataset(*read_datasets(load(), role, notes), role, notes)
 
 
-def _convert(
-    train: Split, test: Split, owners: Array | None, reading_notes: list[str]
-) -> Dataset:
+def _build_dataset(
+    train: Split,
+    test: Split,
+    owners: Array | None,
+    names: Mapping[Any, str],
+    role: Role,
+    reading_notes: list[str],
+) -> CustomDataset:
     notes: list[str] = []
-    train_x, test_x = convert_samples(train, test, notes)
-    train_y, test_y, num_classes = convert_labels(train, test, notes)
+    train_x, test_x, conversion = read_samples(train, test)
+    train_y, test_y, classes = convert_labels(train, test, names, role, notes)
     numbers = None if owners is None else convert_owners(owners, len(train_y), notes)
-    sizes = (
-        f"{len(train_y):,} training and {len(test_y):,} test samples of shape "
-        f"{tuple(train_x.shape[1:])} in {num_classes} classes"
+    return CustomDataset(
+        train_x,
+        train_y,
+        test_x,
+        test_y,
+        len(classes.labels),
+        numbers,
+        conversion=conversion,
+        classes=classes,
+        notes=(*notes, *reading_notes),
     )
-    description = "; ".join([sizes, *notes, *reading_notes])
-    return Dataset(train_x, train_y, test_x, test_y, num_classes, numbers, description)
 
 
 @contextmanager
@@ -65,7 +91,11 @@ def share_datasets(names: Iterable[str]) -> Iterator[None]:
     """
     with tempfile.TemporaryDirectory(prefix="flr-datasets-") as folder:
         for source in set(filter(is_source, names)):
-            fields = vars(load_custom_dataset(source))
+            data = load_custom_dataset(source, Role.PARTITIONED)
+            fields = vars(data) | {
+                "conversion": vars(data.conversion),
+                "classes": vars(data.classes),
+            }
             try:
                 torch.save(fields, _locate(folder, source))
             except (OSError, RuntimeError) as error:

@@ -3,14 +3,35 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
+import numpy as np
 from numpy.typing import NDArray
 
 from ...errors import SimulationError
 
 Array = NDArray[Any]
 _FLOAT32_BYTES = 4
+#: The usual names of the two sets, in order of preference.
+TRAIN_NAMES = ("train", "training")
+TEST_NAMES = ("test", "testing", "val", "valid", "validation")
+TABLE_RECIPE = "fl-lowrank's docs/own-data.md#a-table"
+LOADING_ADVICE = (
+    f"For a CSV file or a folder, write a loading function, as in {TABLE_RECIPE} and "
+    "docs/own-data.md#a-folder-of-images."
+)
+
+
+class Role(Enum):
+    """What a dataset is read for. If only one set is read, it stands for both sets."""
+
+    #: The training set is partitioned among the clients, and the server tests.
+    PARTITIONED = auto()
+    #: The server of the local partition, which needs no training set.
+    SERVER = auto()
+    #: A node of the local partition, which needs no test set and only one class.
+    SITE = auto()
 
 
 @dataclass(frozen=True)
@@ -18,13 +39,14 @@ class Split:
     """The training set or the test set, before any conversion.
 
     `name` stands for the set in messages. `has_tensors` says that the samples were
-    PyTorch tensors, whose channels come first by convention.
+    PyTorch tensors, and `is_bfloat16` that they had this dtype, which NumPy lacks.
     """
 
     name: str
     samples: Array
     labels: Array
     has_tensors: bool = False
+    is_bfloat16: bool = False
 
     def __post_init__(self) -> None:
         if not self.samples.ndim or not self.samples.size:
@@ -46,12 +68,16 @@ class RamBudget:
         self._available = psutil.virtual_memory().available
         self._needed = 0
 
-    def reserve(self, num_values: int, itemsize: int) -> None:
-        """Count values and their float32 copy; raise if they exceed the free RAM."""
-        self._needed += num_values * (itemsize + _FLOAT32_BYTES)
+    def reserve(
+        self, num_values: int, dtype: np.dtype[Any], num_copies: int = 1
+    ) -> None:
+        """Count values and any float32 copy; raise if they exceed the free RAM."""
+        self._needed += num_values * dtype.itemsize * num_copies
+        if dtype != np.float32:
+            self._needed += num_values * _FLOAT32_BYTES
         if self._needed > self._available:
             raise SimulationError(
                 f"reading the samples takes at least {self._needed / 1e9:,.1f} GB of "
                 f"RAM, but {self._available / 1e9:,.1f} GB are available; supply fewer "
-                "or smaller samples, since all are held in memory as float32."
+                "or smaller samples, since all are held in memory."
             )

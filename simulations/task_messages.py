@@ -1,0 +1,94 @@
+"""Send the server's `TaskSpec` with each message, and report nodes with other data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from logging import WARNING
+from typing import Any
+
+from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.serverapp import Grid
+
+from fl_lowrank.flower.internals import ClientAppCallable, is_deployed, log
+from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
+from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
+
+from .config import Settings
+from .data import load_unconverted
+from .data.custom import CONVERTED
+from .task_spec import TaskSpec
+
+_SPEC_KEY = "task-spec"
+_OTHER_DATA_KEY = "other-data"
+_OTHER_DATA = (
+    "The data of node %s differ from the server's, or its node config names another "
+    "dataset. Each node trains on only one partition of the run config's dataset. If "
+    "sites have their own files, set partition='local'. Otherwise, give all machines "
+    "the same data."
+)
+
+
+class TaskGrid(ForwardingGrid):  # type: ignore[misc]  # the stubs omit it
+    """Adds a `TaskSpec` to each message, and warns of the first node with other data.
+
+    A strategy could not add the spec to a registration, at which a client may already
+    build the initial model.
+    """
+
+    def __init__(self, grid: Grid, spec: TaskSpec) -> None:
+        # `Compressed` does not recognize a deployment's grid inside this wrapper.
+        super().__init__(with_nonblocking_pull(grid) if is_deployed() else grid)
+        self._spec = spec
+        self._has_warned = False
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        """Send messages and return their IDs."""
+        return list(super().push_messages(list(map(self._add_spec, messages))))
+
+    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
+        """Return the replies that have arrived."""
+        return list(map(self._check_reply, super().pull_messages(*args, **kwargs)))
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> Iterable[Message]:
+        """Send messages, and return their replies."""
+        messages = list(map(self._add_spec, messages))
+        replies = super().send_and_receive(messages, timeout=timeout)
+        return list(map(self._check_reply, replies))
+
+    def _add_spec(self, message: Message) -> Message:
+        message.content[_SPEC_KEY] = self._spec.to_record()
+        return message
+
+    def _check_reply(self, reply: Message) -> Message:
+        has_other_data = reply.has_content() and _OTHER_DATA_KEY in reply.content
+        if has_other_data and not self._has_warned:
+            log(WARNING, _OTHER_DATA, reply.metadata.src_node_id)
+            self._has_warned = True
+        return reply
+
+
+def receive_spec_mod(
+    message: Message, context: Context, call_next: ClientAppCallable
+) -> Message:
+    """Keep a message's spec in the context, which is all that `initial_arrays` gets."""
+    if _SPEC_KEY in message.content.config_records:
+        context.state[_SPEC_KEY] = message.content[_SPEC_KEY]
+    try:
+        return call_next(message, context)
+    finally:
+        context.state.pop(_SPEC_KEY, None)
+
+
+def read_spec(settings: Settings, context: Context) -> TaskSpec:
+    """Return the spec of the current message; the server sends none if built in."""
+    if _SPEC_KEY in context.state:
+        return TaskSpec.from_record(context.state.config_records[_SPEC_KEY])
+    data = load_unconverted(settings.dataset, settings.train_samples)
+    return TaskSpec.of(data, CONVERTED)
+
+
+def report_other_data(reply: RecordDict) -> None:
+    """Tell the server that this node's data differ, and nothing else about them."""
+    reply[_OTHER_DATA_KEY] = ConfigRecord({"differ": True})

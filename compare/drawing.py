@@ -16,6 +16,10 @@ if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
     from matplotlib.axis import Axis
     from matplotlib.figure import Figure
 
+#: The colors of uncompressed training and of the default preset, in every plot.
+BASELINE_COLOR = "black"
+DEFAULT_COLOR = "tab:red"
+_PALE = 0.2  # the opacity of a faint curve
 #: Approximate number of markers on a long curve.
 _NUM_MARKED = 12
 _FEW_DECADES = 1e3
@@ -65,22 +69,28 @@ def draw_panels(
     size: tuple[float, float] = (6.5, 4.5),
     dpi: int = 110,
     nested: bool = False,
+    colors: Mapping[str, str] | None = None,
+    pale_label: str = "",
 ) -> None:
     """Draw a grid of panels; curves with the same name have the same style in each.
 
     ``size`` is the size of one panel in inches. The font size is 10 points. With
     ``nested``, each curve is thinner than the last, so that equal curves stay visible.
+    ``colors`` is as in `choose_styles`. ``pale_label`` explains the faint curves in the
+    legend.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.curves))
     num_columns = min(len(panels), num_columns)
     figure, all_axes = new_figure(-(-len(panels) // num_columns), num_columns, size)
-    looks = dict(zip(names, _styles(len(names)), strict=True))
+    looks = choose_styles(names, colors)
     if nested:
         widths = np.linspace(min(1.5 * len(looks), 5.5), 1, len(looks))
         for look, width in zip(looks.values(), widths, strict=True):
             look.update(linewidth=width, marker="o", markersize=2 * width + 1)
     for name, look in looks.items():  # the shared legend comes from the first axes
         all_axes[0].plot([], [], **look, label=name)
+    if pale_label:
+        all_axes[0].plot([], [], color="black", alpha=_PALE, label=pale_label)
     for axes, panel in zip(all_axes, panels, strict=False):
         for name, curve in panel.curves.items():
             places = _marker_positions(names.index(name), len(names), np.size(curve.x))
@@ -88,9 +98,9 @@ def draw_panels(
         if panel.mark is not None:
             axes.axhline(panel.mark, color="grey", linewidth=1)
         axes.set(title=panel.title, xlabel=panel.xlabel, ylabel=panel.ylabel)
-        _scale(axes, panel.log)
+        scale_axes(axes, panel.log)
         axes.grid(alpha=0.3)
-    _write_legend(figure, all_axes[0])
+    write_legend(figure, all_axes[0])
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, dpi=dpi)
 
@@ -113,7 +123,7 @@ def _draw(
     axes: Axes, curve: Curve, look: dict[str, Any], places: tuple[int, int]
 ) -> None:
     if curve.pale is not None:
-        axes.plot(curve.x, curve.pale, color=look["color"], alpha=0.2)
+        axes.plot(curve.x, curve.pale, color=look["color"], alpha=_PALE)
     if curve.band is not None:
         low, high = curve.band
         axes.fill_betweenx(curve.y, low, high, color=look["color"], alpha=0.15)
@@ -126,7 +136,8 @@ def _draw(
     axes.errorbar(curve.x, curve.y, curve.deviation, **bars, **look, markevery=places)
 
 
-def _scale(axes: Axes, log: str) -> None:
+def scale_axes(axes: Axes, log: str) -> None:
+    """Make the axes named in ``log`` logarithmic, and choose the ticks."""
     from matplotlib.ticker import MaxNLocator
 
     for name, axis in (("x", axes.xaxis), ("y", axes.yaxis)):
@@ -137,20 +148,33 @@ def _scale(axes: Axes, log: str) -> None:
             axis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
 
 
-def _styles(count: int) -> list[dict[str, Any]]:
-    """Return a colour, marker and line style per curve; styles repeat after 40."""
-    from matplotlib import colormaps
+def choose_styles(
+    names: Sequence[str], colors: Mapping[str, str] | None = None
+) -> dict[str, dict[str, Any]]:
+    """Return a color, marker and line style for each name.
 
-    colors = colormaps["tab10"].colors  # type: ignore[attr-defined]  # a list has them
-    return [
-        {
-            "color": colors[i % len(colors)],
+    If ``colors`` is given, the names in it have these colors, and no other name gets
+    `DEFAULT_COLOR`.
+    """
+    from matplotlib.colors import TABLEAU_COLORS
+
+    palette = [c for c in TABLEAU_COLORS if colors is None or c != DEFAULT_COLOR]
+    styles = {}
+    num_used = 0
+    for i, name in enumerate(names):
+        if colors and name in colors:
+            color, line = colors[name], _LINES[0]
+        else:
+            cycle, index = divmod(num_used, len(palette))
+            color, line = palette[index], _LINES[cycle % len(_LINES)]
+            num_used += 1
+        styles[name] = {
+            "color": color,
             "marker": _MARKERS[i % len(_MARKERS)],
-            "linestyle": _LINES[i // len(colors) % len(_LINES)],
+            "linestyle": line,
             "markersize": 5,
         }
-        for i in range(count)
-    ]
+    return styles
 
 
 def _marker_positions(curve: int, count: int, num_points: int) -> tuple[int, int]:
@@ -164,22 +188,30 @@ def _marker_positions(curve: int, count: int, num_points: int) -> tuple[int, int
 
 def _write_plain_ticks(axis: Axis) -> None:
     """Put ticks at 1, 2, 5, 10, ... on a log axis, or at powers of 10 on a long one."""
-    from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
+    from matplotlib.ticker import (
+        AutoLocator,
+        LogLocator,
+        NullFormatter,
+        StrMethodFormatter,
+    )
 
     low, high = axis.get_view_interval()
     subs = (1.0, 2.0, 5.0) if high < _FEW_DECADES * low else (1.0,)
-    axis.set_major_locator(LogLocator(subs=subs))
+    is_short = high < 5 * low  # such an axis may contain none of these ticks
+    axis.set_major_locator(AutoLocator() if is_short else LogLocator(subs=subs))
     axis.set_major_formatter(StrMethodFormatter("{x:g}"))
     axis.set_minor_formatter(NullFormatter())
 
 
-def _write_legend(figure: Figure, axes: Axes) -> None:
+def write_legend(figure: Figure, axes: Axes) -> None:
     """Put the legend below the panels, where long names do not shrink the plots."""
     lines, names = axes.get_legend_handles_labels()
     room = int(_CHARACTERS_PER_INCH * figure.get_figwidth())
     wrapped = [textwrap.fill(name, 2 * room // 3) for name in names]
     width = max(max(map(len, name.splitlines())) for name in wrapped) + 8
     columns = min(max(1, room // width), len(names))
-    figure.legend(
+    legend = figure.legend(
         lines, wrapped, loc="outside lower center", fontsize="small", ncols=columns
     )
+    for text in legend.get_texts():  # a name may contain dollar signs
+        text.set_parse_math(False)

@@ -9,11 +9,12 @@ import numpy as np
 
 from fl_lowrank.runtime import extras
 
-from .drawing import Curve, Panel, draw_panels
+from .drawing import BASELINE_COLOR, DEFAULT_COLOR, Curve, Panel, draw_panels
 from .measurements import Measurements
 from .record import CONTROL, PLAIN
 
 _MAX_NAME = 60
+_COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR}
 
 
 def draw_metrics(results: Measurements, folder: Path) -> None:
@@ -31,7 +32,8 @@ def draw_metrics(results: Measurements, folder: Path) -> None:
         panels = _create_panels(results, metric)
         # Otherwise the text between two dollar signs is read as a formula.
         with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):
-            draw_panels(folder / f"{stem}.png", panels, size=(5.0, 3.8), nested=True)
+            path = folder / f"{stem}.png"
+            draw_panels(path, panels, size=(5.0, 3.8), nested=True, colors=_COLORS)
 
 
 def _create_panels(results: Measurements, metric: str) -> list[Panel]:

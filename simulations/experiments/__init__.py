@@ -14,11 +14,13 @@ from .fashion import (
     FASHION_UNEQUAL,
 )
 from .shakespeare import SHAKESPEARE
+from .tradeoff import TRADEOFF
 
 EXPERIMENTS = {
     "digits": DIGITS,
     "digits-compare": DIGITS_COMPARE,
     "families": FAMILIES,
+    "tradeoff": TRADEOFF,
     "fashion": FASHION,
     "fashion-methods": FASHION_METHODS,
     "fashion-downlink": FASHION_DOWNLINK,

@@ -1,9 +1,10 @@
 """The three families of compressors against the default, all with error feedback.
 
 100 clients hold a third of Fashion-MNIST, with Dirichlet(0.3) labels and power-law
-sizes, and 20 of them train in each round. Each family was tuned on seed 1 to about the
-uplink bytes of the default. Sparse dithering sends 15% more even at the end of its
-range, as ``nu`` must be below 1. Compressed runs have the default downlink.
+sizes, and 20 of them train in each round. The families were tuned on seed 1 to about
+equal uplink bytes; the default chooses its own size. Sparse dithering sends a fifth
+more than the other two even at the end of its range, as ``nu`` must be below 1.
+Compressed runs have the default downlink.
 """
 
 from __future__ import annotations
@@ -33,8 +34,9 @@ FAMILIES = Experiment(
         "importance": {"uplink": _IMPORTANCE},
     },
     other_task_note=(
-        "The families' spec strings were tuned for equal bytes on the built-in task, "
-        "an MLP on Fashion-MNIST. Their bytes may differ on this task, so compare the "
-        "accuracy against the traffic in plot.png."
+        "The families' spec strings were tuned for equal bytes among the three on the "
+        "built-in task, an MLP on Fashion-MNIST. Their bytes may differ on this task, "
+        "so compare the accuracy against the traffic in plot.png, or run the "
+        "experiment tradeoff."
     ),
 )

@@ -1,7 +1,7 @@
 """The stored baseline: the default task, trained by plain Flower.
 
 The files in ``experiments/uncompressed`` are the results of
-``python -m simulations --uplink none``.
+``fl-lowrank simulate --uplink none``.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from ..results import DURATION_SETTINGS, RunFolder, changed_settings
 from .summary import Summary, read_summary
 
 NAME = "plain Flower"
-SOURCE = f"{NAME}: a stored run of python -m simulations --uplink none."
+SOURCE = f"{NAME}: a stored run of fl-lowrank simulate --uplink none."
 _FOLDER = Path(__file__).parents[1] / "experiments" / "uncompressed"
 #: Compression settings: only these may differ between a run and the baseline.
-_COMPRESSION = {
+COMPRESSION_SETTINGS = {
     "uplink",
     "feedback",
     "memory",
@@ -34,7 +34,7 @@ def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
     baseline = read_summary(NAME, [RunFolder(_FOLDER)])
     plain = baseline.config["run_config"]
     for summary in summaries:
-        settings = summary.config.get("run_config", {})
+        settings = summary.settings
         differences = set(changed_settings(plain, settings)) - DURATION_SETTINGS
         if (
             not settings
@@ -42,7 +42,7 @@ def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
             or summary.num_clients != baseline.num_clients
             or summary.num_rounds > baseline.num_rounds
             or not differences
-            or not differences <= _COMPRESSION
+            or not differences <= COMPRESSION_SETTINGS
         ):
             return None
     # The learning rate is constant, so a shorter run is a prefix of a longer one.

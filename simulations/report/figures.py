@@ -10,7 +10,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.drawing import (
+    BASELINE_COLOR,
+    DEFAULT_COLOR,
+    Curve,
+    Panel,
+    draw_panels,
+)
 
 from .summary import NUM_LAST, Summary
 
@@ -62,7 +68,8 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             Panel(f"Simulated time ({unit})", ylabel, by_time, log="x"),
             panels[0],
         ]
-    draw_panels(path, panels)
+    pale_label = "faint lines: without the running mean" if means else ""
+    draw_panels(path, panels, colors=_choose_colors(summaries), pale_label=pale_label)
 
 
 def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
@@ -89,7 +96,9 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
         ),
         Panel("Uplink + downlink traffic (MB)", "", by_bytes),
     ]
-    draw_panels(path, panels, size=(4.2, 2.7), dpi=200)
+    draw_panels(
+        path, panels, size=(4.2, 2.7), dpi=200, colors=_choose_colors(summaries)
+    )
 
 
 def running_mean(values: NDArray[np.float64], window: int) -> NDArray[np.float64]:
@@ -98,6 +107,15 @@ def running_mean(values: NDArray[np.float64], window: int) -> NDArray[np.float64
     starts = np.maximum(ends - window, 0)
     sums = np.concatenate(([0.0], np.cumsum(values)))
     return np.asarray((sums[ends] - sums[starts]) / (ends - starts))
+
+
+def _choose_colors(summaries: Sequence[Summary]) -> dict[str, str]:
+    """Give the first uncompressed row and the first default row their usual colors."""
+    names = {
+        BASELINE_COLOR: [s.name for s in summaries if s.is_uncompressed],
+        DEFAULT_COLOR: [s.name for s in summaries if s.is_default],
+    }
+    return {found[0]: color for color, found in names.items() if found}
 
 
 def _curve(

@@ -10,7 +10,7 @@ from rich.table import Table
 from .summary import Summary
 from .tables import new_table
 
-_MEASURED = (
+MEASURED = (
     *("accuracy", "accuracy_deviation", "accuracy_of_mean", "consensus_distance"),
     *("bytes", "bytes_per_edge", "bytes_uncompressed", "seconds"),
 )
@@ -29,7 +29,7 @@ def graph_table(summaries: Sequence[Summary]) -> Table:
         "MB per edge: both directions. Ratio: uncompressed size / bytes sent.",
     )
     for summary in summaries:
-        last = {key: summary.column(key)[-1] for key in _MEASURED}
+        last = {key: summary.column(key)[-1] for key in MEASURED}
         ratio = last["bytes_uncompressed"] / max(last["bytes"], 1)
         table.add_row(
             summary.name,

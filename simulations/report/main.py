@@ -1,6 +1,6 @@
 """Tables and plots of an experiment, built from its result files only.
 
-``python -m simulations report runs/NAME`` regenerates them.
+``fl-lowrank simulate report runs/NAME`` regenerates them.
 """
 
 from __future__ import annotations
@@ -21,22 +21,32 @@ from ..command import run_command
 from ..errors import SimulationError
 from .array_report import array_table
 from .baseline import SOURCE, baseline_of
+from .differences import Difference, find_baseline, subtract_baseline
 from .figures import write_figure, write_picture
 from .graph_report import draw, graph_table
 from .notes import notes
-from .summary import Summary, read_summaries
+from .spreadsheet import Row, list_graph_rows, list_rows, write_csv
+from .summary import (
+    BALANCED,
+    IDENTITY,
+    METRIC_NAMES,
+    Summary,
+    choose_metrics,
+    read_summaries,
+)
 from .tables import new_table
+from .tradeoff import write_tradeoff
 
 _LEVEL = 0.9
 _LEVEL_STEP = 0.05
 #: Downlink settings that row labels omit: uncompressed, and the default.
-_UNNAMED = "identity()", AUTO
+_UNNAMED = IDENTITY, AUTO
 
 
 def write_report(
     root: Path, console: Console, level: float = _LEVEL, *, arrays: bool = False
 ) -> None:
-    """Print the tables of an experiment, and write its plots into its folder.
+    """Print the tables of an experiment, and save them and its plots in its folder.
 
     `level` is the target accuracy: the report shows the first round that reaches it.
     If no setting does, the target follows from the best one.
@@ -46,7 +56,7 @@ def write_report(
     if not summaries:
         raise SimulationError(
             f"{root} holds no run with an evaluated round; expected a results folder "
-            "of python -m simulations."
+            "of fl-lowrank simulate."
         )
     with_graph = [summary for summary in summaries if summary.graph]
     if with_graph:
@@ -56,21 +66,39 @@ def write_report(
                 "with one kind only."
             )
         console.print(graph_table(summaries))
+        _save_rows(root, list_graph_rows(summaries), console)
         draw(root, summaries)
         return
     baseline = baseline_of(summaries)
     rows = [*summaries, baseline] if baseline else summaries
-    console.print(_training_table(rows, _choose_target(rows, level)))
-    console.print()
+    target = _choose_target(rows, level)
+    tables = _training_table(rows, target), _balanced_table(rows), _paired_table(rows)
+    for table in filter(None, tables):
+        console.print(table)
+        console.print()
     console.print(_communication_table(rows))
     for note in [*notes(rows), *([SOURCE] if baseline else [])]:
         console.print(note, markup=False, highlight=False)
     for summary in summaries if arrays else ():
         console.print(array_table(summary))
+    _save_rows(root, list_rows(rows, target), console)
     write_figure(root / "plot.png", rows)
+    if paths := write_tradeoff(root, rows):
+        names = ", ".join(path.name for path in paths)
+        console.print(Text(f"The differences against the uplink's bytes: {names}."))
     if len(summaries) == 1:
         conclusion = _conclusion(summaries[0], baseline)
         console.print(f"\n{conclusion}", highlight=False, soft_wrap=True)
+
+
+def _save_rows(root: Path, rows: Sequence[Row], console: Console) -> None:
+    try:
+        write_csv(root / "summary.csv", rows)
+    except PermissionError:  # on Windows, a spreadsheet locks the file that it shows
+        console.print(
+            "summary.csv is in use or read-only, and was not updated; close the file, "
+            "and run fl-lowrank simulate report."
+        )
 
 
 def _conclusion(summary: Summary, baseline: Summary | None) -> str:
@@ -94,7 +122,10 @@ def _quality(summary: Summary) -> str:
     """Format the final model's metric; the table's mean lags behind in a short run."""
     if summary.is_text:
         return f"{summary.loss[-1]:.2f}"
-    return f"{summary.accuracy[-1]:.1%}"
+    text = f"{summary.accuracy[-1]:.1%}"
+    if BALANCED in choose_metrics([summary]):
+        text += f" (balanced: {summary.read_evaluations(BALANCED)[:, -1].mean():.1%})"
+    return text
 
 
 def _short_megabytes(size_bytes: float) -> str:
@@ -137,6 +168,57 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
     return table
 
 
+def _balanced_table(summaries: Sequence[Summary]) -> Table | None:
+    """Tabulate the balanced accuracy, if the test classes differ much in size."""
+    if BALANCED not in choose_metrics(summaries):
+        return None
+    table = new_table(
+        [METRIC_NAMES[BALANCED], "Constant prediction"],
+        "Balanced accuracy: mean of the classes' recalls, in the same evaluations.",
+        title="Imbalanced test classes",
+    )
+    for summary in summaries:
+        num_classes = sum(count > 0 for count in summary.test_class_counts)
+        cells = ["-", f"{1 / num_classes:.4f}" if num_classes else "-"]
+        if summary.has_metric(BALANCED):
+            mean = summary.read_results(BALANCED).mean()
+            cells[0] = _with_deviation(mean, summary.compute_deviation(BALANCED))
+        table.add_row(Text(_label(summary)), *cells)
+    return table
+
+
+def _paired_table(summaries: Sequence[Summary]) -> Table | None:
+    """Tabulate each row's difference to the row with ``identity()``, if one exists."""
+    metrics = choose_metrics(summaries)
+    rows = [
+        (summary, [subtract_baseline(summary, summaries, key) for key in metrics])
+        for summary in summaries
+        if find_baseline(summary, summaries) is not summary
+    ]
+    counts = [len(found[0].by_seed) if found[0] else 0 for _, found in rows]
+    if not any(counts):
+        return None
+    caption = "Mean ± standard error, paired by seed."
+    if max(counts) == 1:
+        caption = "One seed gives no standard error; add --seeds 3."
+    if not all(counts):
+        caption += "\n-: no baseline has these settings, seeds and rounds."
+    unit, digits = ("", 4) if metrics == ["loss"] else ("\n(points)", 2)
+    headers = [*(METRIC_NAMES[key] + unit for key in metrics), "Paired seeds"]
+    table = new_table(headers, caption, title=f"Difference to {IDENTITY}")
+    for (summary, found), count in zip(rows, counts, strict=True):
+        cells = (_format_difference(difference, digits) for difference in found)
+        table.add_row(Text(_label(summary)), *cells, str(count))
+    return table
+
+
+def _format_difference(difference: Difference | None, digits: int) -> str:
+    if difference is None:
+        return "-"
+    mean, error = f"{difference.mean:+z.{digits}f}", difference.standard_error
+    return mean if error is None else f"{mean} ± {error:.{digits}f}"
+
+
 def _describe_average(summaries: Sequence[Summary]) -> str:
     """Say how many evaluations the accuracies average; short runs have fewer."""
     counts = [summary.num_averaged for summary in summaries]
@@ -171,7 +253,7 @@ def _communication_table(summaries: Sequence[Summary]) -> Table:
 
 def _label(summary: Summary) -> str:
     """Return the setting's name, with the downlink spec if it is a custom one."""
-    downlink = summary.config.get("run_config", {}).get("downlink", AUTO)
+    downlink = summary.settings.get("downlink", AUTO)
     is_implied = downlink in _UNNAMED or downlink in summary.name
     return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
@@ -184,8 +266,8 @@ def _accuracy(summary: Summary, level: float) -> tuple[str, str]:
     """Format the final accuracy, and the round or time that first reached `level`."""
     reached, when = summary.first_round_reaching(level), "never"
     if reached is not None:
-        (hours,) = summary.hours[summary.evaluated_rounds == reached]
-        when = f"{60 * hours:.1f} min" if hours else str(reached)
+        minutes = summary.count_minutes_to(level)
+        when = f"{minutes:.1f} min" if minutes else str(reached)
     return _with_deviation(summary.last_accuracy, summary.last_accuracy_deviation), when
 
 
@@ -200,7 +282,7 @@ def _with_deviation(mean: float, deviation: float | None) -> str:
 def main(argv: Sequence[str] | None = None) -> int:
     """Report on the folder named on the command line, and return the exit code."""
     parser = argparse.ArgumentParser(
-        prog="python -m simulations report",
+        prog="fl-lowrank simulate report",
         description="Print the tables of an experiment and redraw its plots, from its "
         "result files.",
     )

@@ -15,13 +15,14 @@ _MAX_ROUNDS = 10
 
 
 def notes(summaries: Sequence[Summary]) -> Iterator[str]:
-    """Yield the footnotes: incomplete runs, lost updates, differences and devices."""
+    """Yield the footnotes: failures of runs, differences of rows, and devices."""
     for summary in summaries:
         done = summary.num_rounds
-        asked = summary.config.get("run_config", {}).get("num-rounds", done)
+        asked = summary.settings.get("num-rounds", done)
         if done < asked:
             yield f"{summary.name}: only {done} of {asked} rounds were completed."
         yield from _lost_updates(summary)
+    yield from _compare_with_largest_class(summaries)
     yield from _differences(
         "number of rounds", {s.name: str(s.num_rounds) for s in summaries}
     )
@@ -30,7 +31,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
         {s.name: str(s.num_clients) for s in summaries if s.num_clients},
     )
     for key in _TASK:
-        values = {s.name: s.config.get("run_config", {}).get(key) for s in summaries}
+        values = {s.name: s.settings.get(key) for s in summaries}
         known = {
             name: str(value) for name, value in values.items() if value is not None
         }
@@ -42,6 +43,27 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
     if len(set(devices.values())) == 1:
         yield f"Clients trained on: {next(iter(devices.values()))}."
     yield from _differences("the clients' devices", devices)
+
+
+def _compare_with_largest_class(summaries: Sequence[Summary]) -> Iterator[str]:
+    """Name the runs whose final model is no more accurate than a constant answer."""
+    names: dict[float, list[str]] = {}
+    for summary in summaries:
+        total = sum(summary.test_class_counts)
+        if summary.is_text or not total:
+            continue
+        largest = max(summary.test_class_counts)
+        num_correct = (total * summary.read_evaluations("accuracy")[:, -1]).round()
+        if count := int((num_correct <= largest).sum()):
+            name = summary.name
+            if count < len(summary.runs):
+                name += f" ({count} of {len(summary.runs)} seeds)"
+            names.setdefault(largest / total, []).append(name)
+    for share, group in names.items():
+        yield (
+            f"Always predicting the largest class gives {share:.2%} accuracy. These "
+            f"runs end no higher: {'; '.join(group)}."
+        )
 
 
 def _lost_updates(summary: Summary) -> Iterator[str]:

@@ -10,12 +10,24 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fl_lowrank.defaults import AUTO
+
 from ..data import TEXTS
 from ..results import Round, RunFolder, read_names, uplink_label
 
 _ALONE = "."  # the folder holds a single run, which is named after its uplink
 #: The reported accuracy is the mean of up to this many final evaluations.
 NUM_LAST = 5
+IDENTITY = "identity()"
+#: The mean of the classes' recalls.
+BALANCED = "balanced_accuracy"
+METRIC_NAMES = {
+    "accuracy": "Test accuracy",
+    BALANCED: "Balanced accuracy",
+    "loss": "Test loss",
+}
+#: Balanced accuracy is shown if the test classes differ in size by more than this.
+_MAX_SIZE_RATIO = 3
 
 
 @dataclass(frozen=True)
@@ -37,6 +49,10 @@ class Summary:
         graph; empty for training with a server.
     wall_seconds : float
         Mean wall time of a run, including its start; 0 if it was not recorded.
+    seeds : tuple[int, ...]
+        The seed of each run; empty if they were not recorded.
+    test_class_counts : tuple[int, ...]
+        Number of test samples of each class; empty if it was not recorded.
     """
 
     name: str
@@ -45,6 +61,36 @@ class Summary:
     num_clients: int = 0
     graph: Mapping[str, Any] = field(default_factory=dict)
     wall_seconds: float = 0.0
+    seeds: tuple[int, ...] = ()
+    test_class_counts: tuple[int, ...] = ()
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """The run config of the first run; empty if there is none."""
+        return self.config.get("run_config", {})
+
+    @property
+    def is_uncompressed(self) -> bool:
+        """Whether neither direction is compressed."""
+        is_plain = self.settings.get("uplink") in (IDENTITY, "none")
+        return is_plain and self.settings.get("downlink", AUTO) in (IDENTITY, AUTO)
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the default preset compresses both directions."""
+        return (
+            self.settings.get("uplink") == AUTO
+            and self.settings.get("downlink") in (AUTO, "true")
+            and self.settings.get("preset", "default") == "default"
+        )
+
+    @property
+    def is_imbalanced(self) -> bool:
+        """Whether the test classes differ so much in size that accuracy misleads."""
+        counts = [count for count in self.test_class_counts if count]
+        if self.is_text or not counts:
+            return False
+        return max(counts) > _MAX_SIZE_RATIO * min(counts)
 
     @property
     def devices(self) -> list[str]:
@@ -69,7 +115,7 @@ class Summary:
     @property
     def is_text(self) -> bool:
         """Whether the task is language modelling, which is reported by loss."""
-        return self.config.get("run_config", {}).get("dataset") in TEXTS
+        return self.settings.get("dataset") in TEXTS
 
     @property
     def accuracy(self) -> NDArray[np.float64]:
@@ -87,20 +133,24 @@ class Summary:
         return min(len(self.evaluated_rounds) - 1, NUM_LAST)
 
     @property
+    def averaged_rounds(self) -> list[int]:
+        """The rounds of the evaluations in `last_accuracy`."""
+        return self.evaluated_rounds[-self.num_averaged :].tolist()
+
+    @property
     def last_accuracy(self) -> float:
         """Mean test accuracy over seeds and the last evaluations."""
-        return float(self._last().mean())
+        return float(self.read_results("accuracy").mean())
 
     @property
     def last_accuracy_deviation(self) -> float | None:
         """Standard deviation over seeds of the last evaluations' mean."""
-        return float(self._last().std(ddof=1)) if len(self.runs) > 1 else None
+        return self.compute_deviation("accuracy")
 
     @property
     def last_loss_deviation(self) -> float | None:
         """Standard deviation over seeds of the last evaluation's loss."""
-        last = self.read_evaluations("loss")[:, -1]
-        return float(last.std(ddof=1)) if len(self.runs) > 1 else None
+        return self.compute_deviation("loss")
 
     @property
     def bytes_up(self) -> float:
@@ -185,12 +235,28 @@ class Summary:
         reached = np.flatnonzero(self.accuracy >= level)
         return int(self.evaluated_rounds[reached[0]]) if len(reached) else None
 
+    def count_minutes_to(self, level: float) -> float | None:
+        """Return the simulated time until `level`; None if unknown or never."""
+        hours = self.hours[self.accuracy >= level]
+        return 60 * float(hours[0]) if len(hours) and hours[0] else None
+
     def read_evaluations(self, key: str) -> NDArray[np.float64]:
         """Return a metric by seed and evaluated round."""
         return self._table(key)[:, self.evaluated_rounds]
 
-    def _last(self) -> NDArray[np.float64]:
-        return self.read_evaluations("accuracy")[:, -self.num_averaged :].mean(axis=1)
+    def has_metric(self, key: str) -> bool:
+        """Return whether the last evaluations have a metric; old files lack some."""
+        last = self.averaged_rounds
+        return all(key in e for run in self.runs for e in run if e["round"] in last)
+
+    def read_results(self, key: str) -> NDArray[np.float64]:
+        """Return by seed the last loss, or the mean of an accuracy's last values."""
+        count = 1 if key == "loss" else self.num_averaged
+        return self.read_evaluations(key)[:, -count:].mean(axis=1)
+
+    def compute_deviation(self, key: str) -> float | None:
+        """Return the standard deviation of `read_results`; None for one seed."""
+        return float(self.read_results(key).std(ddof=1)) if len(self.runs) > 1 else None
 
     def _megabytes(self, key: str) -> NDArray[np.float64]:
         by_round = self._table(key).mean(axis=0).cumsum() / 1e6
@@ -207,6 +273,15 @@ class Summary:
                 if entry["round"] <= self.num_rounds:
                     row[entry["round"]] = entry.get(key, 0)
         return table
+
+
+def choose_metrics(summaries: Sequence[Summary]) -> list[str]:
+    """Return the metrics that a report shows, with the most informative one last."""
+    if all(summary.is_text for summary in summaries):
+        return ["loss"]
+    if any(s.is_imbalanced and s.has_metric(BALANCED) for s in summaries):
+        return ["accuracy", BALANCED]
+    return ["accuracy"]
 
 
 def read_summaries(root: Path) -> Sequence[Summary]:
@@ -253,6 +328,8 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
         name = ", then ".join(dict.fromkeys(labels))
         name = name or Path(str(first.path)).resolve().name
     seconds = [folder.read_wall_seconds() for folder in folders]
+    configs = (folder.read("config.json") or {} for folder in folders)
+    seeds = tuple(one.get("run_config", {}).get("seed") for one in configs)
     return Summary(
         name,
         tuple(tuple(folder.read_rounds()) for folder in folders),
@@ -260,4 +337,6 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
         partition.get("num_clients", 0),
         partition if "edges" in partition else {},
         float(np.mean(seconds)) if all(seconds) else 0.0,
+        () if None in seeds else seeds,
+        tuple(partition.get("test_class_counts", ())),
     )

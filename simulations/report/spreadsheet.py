@@ -1,0 +1,89 @@
+"""``summary.csv``: the report's tables with unrounded numbers, one row per setting."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Sequence
+from pathlib import Path
+
+from .differences import find_baseline, subtract_baseline
+from .graph_report import MEASURED
+from .summary import BALANCED, Summary
+
+Row = dict[str, str | float | None]
+
+_SETTINGS = ("uplink", "downlink", "preset", "feedback", "dataset", "model")
+_GRAPH_SETTINGS = ("method", "compressor", "topology", "dataset", "model")
+#: A spreadsheet evaluates a cell that starts with one of these characters.
+_FORMULA_STARTS = ("=", "+", "-", "@")
+
+
+def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
+    """Return the rows of training with a server; `target` is the target accuracy."""
+    return [
+        _describe_setting(summary, _SETTINGS)
+        | {"num_rounds": summary.num_rounds}
+        | _describe_quality(summary, summaries)
+        | _describe_costs(summary, target)
+        for summary in summaries
+    ]
+
+
+def list_graph_rows(summaries: Sequence[Summary]) -> list[Row]:
+    """Return the rows of decentralised training, from the last evaluation."""
+    return [
+        _describe_setting(summary, _GRAPH_SETTINGS)
+        | {key: float(summary.column(key)[-1]) for key in MEASURED}
+        for summary in summaries
+    ]
+
+
+def write_csv(path: Path, rows: Sequence[Row]) -> None:
+    """Write rows with equal keys, so that a spreadsheet reads no text as a formula."""
+    with path.open("w", encoding="utf-8", errors="replace", newline="") as file:
+        # Without quotes, some spreadsheets would start a new cell at a semicolon.
+        writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC)
+        writer.writerow(rows[0])
+        writer.writerows(map(_escape_formula, row.values()) for row in rows)
+
+
+def _escape_formula(value: str | float | None) -> str | float | None:
+    if isinstance(value, str) and value.lstrip().startswith(_FORMULA_STARTS):
+        return f"'{value}"
+    return value
+
+
+def _describe_setting(summary: Summary, keys: Sequence[str]) -> Row:
+    settings = {key: summary.settings.get(key) for key in keys}
+    return {"setting": summary.name, **settings, "num_seeds": len(summary.runs)}
+
+
+def _describe_quality(summary: Summary, summaries: Sequence[Summary]) -> Row:
+    baseline = find_baseline(summary, summaries)
+    row: Row = {"baseline": baseline.name if baseline else None}
+    for metric in ("accuracy", BALANCED, "loss"):
+        is_known = summary.has_metric(metric)
+        row[metric] = float(summary.read_results(metric).mean()) if is_known else None
+        row[f"{metric}_std"] = summary.compute_deviation(metric) if is_known else None
+        difference = subtract_baseline(summary, summaries, metric)
+        name = f"{metric}_difference" + ("" if metric == "loss" else "_points")
+        row[name] = difference.mean if difference else None
+        row[f"{name}_stderr"] = difference.standard_error if difference else None
+    return row
+
+
+def _describe_costs(summary: Summary, target: float) -> Row:
+    return {
+        "target_accuracy": round(target, 10),
+        "rounds_to_target": summary.first_round_reaching(target),
+        "minutes_to_target": summary.count_minutes_to(target),
+        "uplink_nmse": summary.nmse,
+        "codec_seconds": summary.codec_seconds,
+        "wall_seconds": summary.wall_seconds or None,
+        "uplink_bytes": summary.bytes_up,
+        "downlink_bytes": summary.bytes_down,
+        "evaluation_bytes": summary.bytes_evaluate,
+        "uplink_ratio": summary.uplink_ratio or None,
+        "downlink_ratio": summary.downlink_ratio or None,
+        "total_ratio": summary.total_ratio or None,
+    }

@@ -1,0 +1,132 @@
+"""The figure of the experiment ``tradeoff``: lost accuracy against uplink traffic."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fl_lowrank.compare.drawing import (
+    BASELINE_COLOR,
+    DEFAULT_COLOR,
+    choose_styles,
+    new_figure,
+    scale_axes,
+    write_legend,
+)
+
+from ..experiments.tradeoff import PRESETS, SIZES
+from ..results import folder_name
+from .differences import find_baseline, subtract_baseline
+from .summary import METRIC_NAMES, Summary, choose_metrics
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+#: Where a point's label may go, in typographic points, in order of preference.
+_OFFSETS = [(x, y) for step in range(8, 33, 6) for y in (step, -step) for x in (-4, 4)]
+
+
+class Point(NamedTuple):
+    """A setting's uplink traffic, and its mean difference to the baseline."""
+
+    label: str
+    megabytes: float
+    difference: float
+    standard_error: float | None = None
+
+
+def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
+    """Draw the rows of ``tradeoff`` as PNG and PDF, if there are any; return the files.
+
+    Each value of a repeated flag, as in the row "default, lr=0.1", gets its own figure.
+    """
+    groups: dict[str, list[Summary]] = {}
+    for summary in summaries:
+        name, _, variant = summary.name.partition(", ")
+        if name in SIZES:
+            groups.setdefault(variant, []).append(summary)
+    written: list[Path] = []
+    for number, (variant, rows) in enumerate(groups.items(), 1):
+        metric = choose_metrics(rows)[-1]
+        lines = _collect_lines(rows, summaries, metric)
+        baseline = find_baseline(rows[0], summaries)
+        if baseline is None or set(lines) <= {PRESETS}:  # another experiment
+            continue
+        stem = f"tradeoff-{number}-{folder_name(variant)}" if variant else "tradeoff"
+        paths = [root / f"{stem}.png", root / f"{stem}.pdf"]
+        draw_tradeoff(paths, lines, baseline.bytes_up / 1e6, metric, variant)
+        written += paths
+    return written
+
+
+def _collect_lines(
+    rows: Sequence[Summary], summaries: Sequence[Summary], metric: str
+) -> dict[str, list[Point]]:
+    lines: dict[str, list[Point]] = {}
+    for row in rows:
+        if found := subtract_baseline(row, summaries, metric):
+            family, label, _ = SIZES[row.name.partition(", ")[0]]
+            point = Point(label, row.bytes_up / 1e6, found.mean, found.standard_error)
+            lines.setdefault(family, []).append(point)
+    return lines
+
+
+def draw_tradeoff(
+    paths: Sequence[Path],
+    lines: Mapping[str, Sequence[Point]],
+    baseline_megabytes: float,
+    metric: str = "accuracy",
+    title: str = "",
+) -> None:
+    """Draw one line per family, and save the figure in the format of each path."""
+    figure, (axes,) = new_figure(1, 1, (8.4, 4.8))
+    # As a point, the baseline would squeeze all others into half of the figure.
+    digits = 2 if baseline_megabytes < 10 else 0
+    label = f"uncompressed ({baseline_megabytes:,.{digits}f} MB)"
+    axes.axhline(0, color=BASELINE_COLOR, linewidth=1, label=label)
+    styles = choose_styles(list(lines), {PRESETS: DEFAULT_COLOR})
+    for family, points in lines.items():
+        _draw_line(axes, family, points, styles[family])
+    unit = "" if metric == "loss" else " (points)"
+    ylabel = f"{METRIC_NAMES[metric]} minus uncompressed{unit}"
+    if any(p.standard_error is not None for line in lines.values() for p in line):
+        ylabel += "\nBars: standard error, paired by seed"
+    axes.set(xlabel="Uplink traffic of all clients (MB)", ylabel=ylabel)
+    axes.set_title(title, parse_math=False)
+    axes.margins(x=0.1, y=0.12)
+    scale_axes(axes, "x")
+    axes.grid(alpha=0.3)
+    write_legend(figure, axes)
+    figure.draw_without_rendering()  # fixes the layout, on which the labels depend
+    _label_points(axes, [(p, styles[f]["color"]) for f in lines for p in lines[f]])
+    for path in paths:
+        figure.savefig(path, dpi=200)
+
+
+def _draw_line(
+    axes: Axes, family: str, points: Sequence[Point], style: Mapping[str, Any]
+) -> None:
+    _, x, y, errors = zip(*sorted(points, key=lambda p: p.megabytes), strict=True)
+    axes.plot(x, y, **style, label=family, zorder=3 if family == PRESETS else 2)
+    bars = [error or 0.0 for error in errors]
+    axes.errorbar(x, y, bars, fmt="none", ecolor=style["color"], elinewidth=0.8)
+
+
+def _label_points(axes: Axes, points: Sequence[tuple[Point, Any]]) -> None:
+    """Write each label in its color, where it covers no line, marker or other label."""
+    from matplotlib.transforms import Bbox
+
+    places = [(point.megabytes, point.difference) for point, _ in points]
+    taken = [Bbox([at, at]).padded(4) for at in axes.transData.transform(places)]
+    lines = [x.get_path().transformed(x.get_transform()) for x in axes.get_lines()]
+    for (point, color), place in zip(points, places, strict=True):
+        text = axes.annotate(point.label, place, (0, 0), textcoords="offset points")
+        text.set(color=color, size=8, va="center", in_layout=False)
+        for x, y in _OFFSETS:
+            text.set(position=(x, y), ha="left" if x > 0 else "right")
+            box = text.get_window_extent()
+            is_crossed = any(line.intersects_bbox(box, filled=False) for line in lines)
+            if not is_crossed and not box.count_overlaps(taken):
+                break
+        taken.append(text.get_window_extent().padded(1))

@@ -1,0 +1,169 @@
+"""Paired differences, rare classes, ``summary.csv`` and the trade-off figure."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+from pathlib import Path
+
+import pytest
+from matplotlib.figure import Figure
+from rich.console import Console
+
+from simulations.config import default_run_config
+from simulations.experiments import EXPERIMENTS
+from simulations.report.main import write_report
+from simulations.results import RunFolder, folder_name, write_names
+
+PLAIN = "identity()"
+
+
+@pytest.fixture
+def figures(monkeypatch) -> dict[str, Figure]:
+    """Collect the figures by file name, without the time that rendering takes."""
+    saved = {}
+    monkeypatch.setattr(Figure, "savefig", lambda f, p, **_: saved.update({p.name: f}))
+    return saved
+
+
+def write_row(root, name, by_seed, *, rounds=2, counts=(), size=100, **settings):
+    """Write runs with a constant accuracy, of which the balanced one is half."""
+    write_names(root, {folder_name(name): name})
+    for seed, accuracy in by_seed.items():
+        path = root / folder_name(name) / f"seed-{seed}"
+        entry = {"accuracy": accuracy, "loss": 1 - accuracy}
+        if counts:
+            entry["balanced_accuracy"] = accuracy / 2
+        RunFolder.named(str(path)).write_rounds(
+            [
+                entry | {"round": i, "bytes_up": size * bool(i)}
+                for i in range(rounds + 1)
+            ]
+        )
+        config = default_run_config() | settings | {"seed": seed, "num-rounds": rounds}
+        partition = {"test_class_counts": counts} if counts else {}
+        (path / "config.json").write_text(json.dumps({"run_config": config}))
+        (path / "partition.json").write_text(json.dumps(partition))
+
+
+def report(root: Path) -> tuple[str, dict[str, dict]]:
+    """Return the printed words, and the rows of summary.csv by setting."""
+    shown = io.StringIO()
+    write_report(root, Console(file=shown, width=80))
+    with (root / "summary.csv").open(encoding="utf-8", newline="") as file:
+        rows = list(csv.DictReader(file, quoting=csv.QUOTE_NONNUMERIC))
+    text = " ".join(shown.getvalue().replace("│", " ").split())
+    return text, {row["setting"]: row for row in rows}
+
+
+def test_differences_pair_the_common_seeds(tmp_path, figures):
+    write_row(tmp_path, "lossy", {2: 0.49, 3: 0.1, 10: 0.87}, uplink="sign()")
+    write_row(tmp_path, "plain", {1: 0.2, 2: 0.5, 10: 0.9}, uplink=PLAIN)
+    write_row(tmp_path, "single", {1: 0.25})
+    write_row(tmp_path, "unpaired", {7: 0.25})
+    write_row(tmp_path, "shorter", {1: 0.25}, rounds=1)
+    text, rows = report(tmp_path)
+    assert "lossy -2.00 ± 1.00 2 single +5.00 1 unpaired - 0 shorter - 0" in text
+    lossy = rows["lossy"]
+    assert lossy["accuracy_difference_points"] == pytest.approx(-2)
+    assert lossy["accuracy_difference_points_stderr"] == pytest.approx(1)
+    assert (lossy["uplink"], lossy["uplink_bytes"]) == ("sign()", 200)
+    assert lossy["balanced_accuracy"] == ""
+
+
+def test_each_row_has_the_baseline_with_its_other_settings(tmp_path, figures):
+    write_row(tmp_path, "down", {0: 0.47}, uplink=PLAIN, downlink="sign()")
+    write_row(tmp_path, "slow plain", {0: 0.5}, uplink=PLAIN)
+    write_row(tmp_path, "fast plain", {0: 0.8}, uplink=PLAIN, lr=1.0)
+    write_row(tmp_path, "slow", {0: 0.49})
+    write_row(tmp_path, "fast", {0: 0.82}, lr=1.0)
+    text, _ = report(tmp_path)
+    assert "down -3.00 1 downlink sign() slow -1.00 1 fast +2.00 1" in text
+
+
+def test_language_models_differ_in_loss(tmp_path, figures):
+    write_row(tmp_path, "lossy", {0: 0.4}, dataset="dialogues")
+    assert "Difference" not in report(tmp_path)[0]
+    write_row(tmp_path, "plain", {0: 0.5}, dataset="dialogues", uplink=PLAIN)
+    assert "lossy +0.1000 1" in report(tmp_path)[0]
+
+
+@pytest.mark.parametrize(
+    ("counts", "is_shown"), [((30, 10, 0), False), ((31, 10, 0), True), ((), False)]
+)
+def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figures):
+    write_row(tmp_path, "run", {0: 0.9}, counts=counts)
+    text, _ = report(tmp_path)
+    assert ("run 0.4500 0.5000" in text) == is_shown
+    assert ("90.0% (balanced: 45.0%)" in text) == is_shown
+    assert "largest class" not in text
+
+
+def test_rounds_of_an_older_release_do_not_count_as_zero(tmp_path, figures):
+    write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1))
+    folder = RunFolder(tmp_path / "run" / "seed-0")
+    rounds = folder.read_rounds()
+    del rounds[1]["balanced_accuracy"]
+    folder.write_rounds(rounds)
+    assert report(tmp_path)[1]["run"]["balanced_accuracy"] == ""
+
+
+def test_a_note_names_runs_that_do_not_beat_the_largest_class(tmp_path, figures):
+    write_row(tmp_path, "stuck", {0: 0.99000001}, counts=(990, 10))
+    write_row(tmp_path, "better", {0: 0.991}, counts=(990, 10))
+    write_row(tmp_path, "mixed", {0: 0.99, 1: 1.0}, counts=(990, 10))
+    note = "99.00% accuracy. These runs end no higher: stuck; mixed (1 of 2 seeds)."
+    assert note in report(tmp_path)[0]
+
+
+def test_users_text_stays_text(tmp_path):
+    formulas, other = ["=1+1", "+a", "-b", "@c", " =d"], 'e;=1,"ü" $^$ [/b]'
+    for name in *formulas, other:
+        write_row(tmp_path, name, {0: 0.5}, model="=f:Net")
+    _, rows = report(tmp_path)
+    assert list(rows) == [*(f"'{name}" for name in formulas), other]
+    assert rows[other]["model"] == "'=f:Net"
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_the_baseline_and_the_default_keep_their_colors(step, tmp_path, figures):
+    uplinks = [PLAIN, "auto", *(f"svd(rank={rank})" for rank in range(1, 6))]
+    for uplink in uplinks[::step]:
+        write_row(tmp_path, uplink, {0: 0.5}, uplink=uplink, rounds=30)
+    report(tmp_path)
+    lines, names = figures["plot.png"].axes[0].get_legend_handles_labels()
+    assert names.pop() == "faint lines: without the running mean"
+    colors = {name: x.get_color() for name, x in zip(names, lines, strict=False)}
+    assert (colors[PLAIN], colors["auto"]) == ("black", "tab:red")
+    assert len(set(colors.values())) == len(uplinks)
+
+
+@pytest.mark.parametrize(("counts", "scale"), [((), 1), ((9, 1), 0.5)])
+def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
+    for i, run in enumerate(EXPERIMENTS["tradeoff"].runs({}, None)):
+        more = {"size": (i + 1) * 500_000, "uplink": run.settings.uplink}
+        write_row(tmp_path, run.setting, {0: 0.9 - i / 100}, counts=counts, **more)
+    report(tmp_path)
+    assert set(figures) == {"plot.png", "tradeoff.png", "tradeoff.pdf"}
+    lines, names = figures["tradeoff.png"].axes[0].get_legend_handles_labels()
+    assert names[1:] == [
+        "presets",
+        "low-rank",
+        "sparse dithering",
+        "importance",
+        "top-k",
+    ]
+    assert list(lines[2].get_xdata()) == [5, 6, 7]
+    assert lines[2].get_ydata() / scale == pytest.approx([-4, -5, -6])
+
+
+@pytest.mark.parametrize(
+    ("experiment", "stems"),
+    [("families", set()), ("tradeoff", {"tradeoff-1-lr=0.1", "tradeoff-2-lr=0.2"})],
+)
+def test_each_repeated_value_gets_a_tradeoff(experiment, stems, tmp_path, figures):
+    for run in EXPERIMENTS[experiment].comparing({"lr": [0.1, 0.2]}).runs({}, None):
+        write_row(tmp_path, run.setting, {0: 0.5}, **run.settings.to_run_config())
+    report(tmp_path)
+    assert {Path(name).stem for name in figures} == {"plot", *stems}

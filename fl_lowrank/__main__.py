@@ -3,6 +3,7 @@
 ::
 
     python -m fl_lowrank compare ./my-app            an app with and without compression
+    python -m fl_lowrank simulate                    a federation on this machine
     python -m fl_lowrank --shape 1024,1024           all compressors on that shape
     python -m fl_lowrank update.npy                  rate and distortion on a tensor
     python -m fl_lowrank model.pt --key fc.weight    ... on one tensor of a file
@@ -18,10 +19,12 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
+from importlib.util import find_spec
 
 from .errors import CompressionError
 from .parsing import command
 from .parsing.numbers import parse_int, parse_number_list
+from .runtime.extras import format_install_command
 from .runtime.system import escape_unencodable_output
 from .runtime.version import VERSION
 from .tools.limits import MAX_ENTRIES
@@ -30,6 +33,10 @@ _DESCRIPTION = """\
 fl-lowrank compare ./my-app
   Run an unchanged Flower app with and without compression, and show what it
   saves and what it loses. See 'fl-lowrank compare --help'.
+
+fl-lowrank simulate [options] [experiment]
+  Train a simulated federation on built-in data or on yours, and compare
+  compressors. See 'fl-lowrank simulate --help'.
 
 fl-lowrank [options] [file]
   Compare the size, error and speed of compressors on a tensor or on a model
@@ -54,7 +61,9 @@ def _shape(text: str) -> tuple[int, ...]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fl-lowrank",
-        usage="%(prog)s compare [options] [app]\n       %(prog)s [options] [file]",
+        usage="%(prog)s compare [options] [app]\n"
+        "       %(prog)s simulate [options] [experiment]\n"
+        "       %(prog)s [options] [file]",
         description=_DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -122,6 +131,18 @@ def _announce_pytorch() -> None:
         print("Loading PyTorch.", file=sys.stderr, flush=True)
 
 
+def _simulate(arguments: Sequence[str]) -> int:
+    """Run the simulations, a higher layer that a vendored copy lacks."""
+    if find_spec("fl_lowrank.simulations") is None:
+        print(
+            "Error: this copy of fl-lowrank has no simulations: run "
+            f"{format_install_command('simulations')}, and then fl-lowrank simulate",
+            file=sys.stderr,
+        )
+        return 1
+    return int(import_module("fl_lowrank.simulations.main").start(arguments))
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the table that the arguments select, and return the exit code."""
     escape_unencodable_output()
@@ -129,6 +150,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments and arguments[0] == "compare":  # a higher layer, which needs Flower
         _announce_pytorch()
         return int(import_module("fl_lowrank.compare.command").main(arguments[1:]))
+    if arguments and arguments[0] == "simulate":
+        return _simulate(arguments[1:])
     parser = _parser()
     options = parser.parse_args(command.normalize_flags(arguments))
     wants_model_report = _wants_model_report(parser, options)

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib import import_module
 from importlib.util import find_spec
+
+from fl_lowrank.runtime.extras import format_install_command
+
+if __name__ == "simulations":  # the folder's name in a clone means the same package
+    sys.modules[__name__] = import_module("fl_lowrank.simulations")
 
 # A notebook passes its plotting backend on to the commands that it starts. In another
 # environment that backend is missing, and importing matplotlib fails.
@@ -27,8 +33,8 @@ def require_packages() -> None:
     missing = [name for name in PACKAGES if find_spec(name) is None]
     if missing:
         msg = (
-            f"simulations needs {', '.join(missing)}: run pip install -e "
-            "'.[simulations]' in the repository"
+            f"simulations needs {', '.join(missing)}: run "
+            f"{format_install_command('simulations')}"
         )
         raise ImportError(msg)
     # `python -m` prefers the files of the user's folder to installed packages.

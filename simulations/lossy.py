@@ -1,4 +1,4 @@
-"""Alias of ``python -m simulations lossy``, kept for compatibility."""
+"""Alias of ``fl-lowrank simulate lossy``, kept for compatibility."""
 
 from __future__ import annotations
 

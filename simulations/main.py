@@ -1,4 +1,4 @@
-"""``python -m simulations``: dispatch on the first word of the command line."""
+"""``fl-lowrank simulate``: dispatch on the first word of the command line."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from importlib import import_module
 
 from fl_lowrank.parsing.names import find
+
+from . import require_packages
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,18 @@ COMMANDS: Mapping[str, Command] = {
 }
 #: Paper names as in `papers.studies`, except ``moments``, which is a subcommand.
 PAPERS = ("importance", "optimal", "low-rank", "consensus", "federated")
+
+
+def start(argv: Sequence[str]) -> int:
+    """Check that the extra is installed, and then run `main`."""
+    try:
+        require_packages()
+    except ImportError as error:
+        print(f"Error: {error}", file=sys.stderr)
+        return 1
+    if not {"-h", "--help"} & set(argv):  # the imports take seconds
+        print("Loading PyTorch and Flower.", flush=True)
+    return main(argv)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

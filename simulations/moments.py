@@ -1,4 +1,4 @@
-"""Alias of ``python -m simulations moments``, kept for compatibility."""
+"""Alias of ``fl-lowrank simulate moments``, kept for compatibility."""
 
 from __future__ import annotations
 

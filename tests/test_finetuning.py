@@ -18,7 +18,7 @@ from fl_lowrank.strategies import Compressed
 from tests.support.examples import FOLDER, run
 
 pytestmark = pytest.mark.slow
-REASON = "needs transformers and peft: pip install fl-lowrank[finetuning]"
+REASON = "needs transformers and peft: pip install '.[finetuning]'"
 CHAT = (
     "{% for m in messages %}Q:{{ m.content }}{% endfor %}"
     "{% if add_generation_prompt %}A:{% endif %}"

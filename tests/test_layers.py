@@ -39,7 +39,7 @@ PACKAGES: dict[str, set[str]] = {
         "psutil",
     },
     "simulations": {
-        *("fl_lowrank", "simulations", "flwr"),
+        *("fl_lowrank", "flwr"),
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),
         *("scipy", "matplotlib", "networkx", "rich", "psutil", "PIL"),
         *("joblib", "ray"),
@@ -51,6 +51,7 @@ SIBLINGS = {
     "fl_lowrank.clients": {"compare", "simulations"},
     "fl_lowrank.strategies": {"compare", "simulations"},
     "fl_lowrank.compare": {"simulations"},
+    "fl_lowrank.simulations": {"simulations"},
 }
 
 #: Folders that may import more than their package.

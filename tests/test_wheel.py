@@ -107,7 +107,7 @@ def test_wheel_has_one_package_that_contains_clients_and_strategies(
         PurePosixPath("fl_lowrank", *path.relative_to(ROOT / prefix).parts)
         if prefix == "fl_lowrank"
         else PurePosixPath("fl_lowrank", *path.relative_to(ROOT).parts)
-        for prefix in ("fl_lowrank", "clients", "strategies", "compare")
+        for prefix in ("fl_lowrank", "clients", "strategies", "compare", "simulations")
         for path in (ROOT / prefix).rglob("*.py")
     }
     assert {n for n in modules if n.suffix == ".py"} == expected

@@ -110,7 +110,10 @@ def files_omitted_from_bundle(app: Path) -> list[str]:
 
 
 def _source_files() -> dict[str, Path]:
-    """Return this package's files, keyed by their paths in the installed package."""
+    """Return this package's files, keyed by their paths in the installed package.
+
+    The simulations are left out, since an app does not import them.
+    """
     roots = {"": PACKAGE}
     for name in ("clients", "compare", "strategies"):
         spec = importlib.util.find_spec(f"fl_lowrank.{name}")
@@ -121,7 +124,7 @@ def _source_files() -> dict[str, Path]:
         f"{prefix}{name}": root / name
         for prefix, root in roots.items()
         for name in _list_bundled_files(root)
-        if name != NOTE
+        if name != NOTE and not name.startswith("simulations/")
     }
 
 

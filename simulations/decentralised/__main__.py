@@ -1,4 +1,4 @@
-"""Alias of ``python -m simulations decentralised``, kept for compatibility."""
+"""Alias of ``fl-lowrank simulate decentralised``, kept for compatibility."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line of ``python -m simulations decentralised``."""
+"""The command line of ``fl-lowrank simulate decentralised``."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def parse_run_arguments(text: str, out: str) -> DecentralisedSettings:
         why = "see above" if isinstance(error, SystemExit) else str(error)
         raise SimulationError(
             f"run config: decentralised {text!r} cannot be read: {why}; try it with "
-            "python -m simulations decentralised."
+            "fl-lowrank simulate decentralised."
         ) from error
     if len(runs) != 1:
         raise SimulationError(
@@ -110,7 +110,7 @@ def _check(settings: DecentralisedSettings) -> None:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m simulations decentralised",
+        prog="fl-lowrank simulate decentralised",
         description="Simulate decentralised training on a graph, without a server: "
         f"all settings of an experiment, or one run with custom settings ({OWN}).",
         epilog=f"topologies: {EXAMPLES}",

@@ -1,4 +1,4 @@
-"""Alias of ``python -m simulations report``, kept for compatibility."""
+"""Alias of ``fl-lowrank simulate report``, kept for compatibility."""
 
 from __future__ import annotations
 

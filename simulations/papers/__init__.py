@@ -1,1 +1,1 @@
-"""Reproduction of the claims of five papers: ``python -m simulations papers``."""
+"""Reproduction of the claims of five papers: ``fl-lowrank simulate papers``."""

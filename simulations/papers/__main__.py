@@ -1,4 +1,4 @@
-"""Alias of ``python -m simulations papers``, kept for compatibility."""
+"""Alias of ``fl-lowrank simulate papers``, kept for compatibility."""
 
 from __future__ import annotations
 

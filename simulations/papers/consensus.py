@@ -159,7 +159,7 @@ def _draw(measured: Measured, path: Path) -> None:
     draw_panels(path, [panel])
 
 
-_DIGITS = "python -m simulations decentralised"
+_DIGITS = "fl-lowrank simulate decentralised"
 _FASHION = f"{_DIGITS} fashion"
 
 CONSENSUS = Study(

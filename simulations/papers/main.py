@@ -1,4 +1,4 @@
-"""``python -m simulations papers``: list or measure the claims, with their verdicts."""
+"""``fl-lowrank simulate papers``: list or measure the claims, with their verdicts."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ from .study import Settings
 from .table import markdown_table, results_file, terminal_table, with_tables
 from .training import RUNS
 
-#: The stored results that the documentation shows, and their plots.
-PUBLISHED = Path(__file__).parents[2] / "docs" / "papers"
+_IN_WHEEL = Path(__file__).with_name("published")
+_IN_CLONE = Path(__file__).parents[2] / "docs" / "papers"
+#: The stored results that the documentation shows.
+PUBLISHED = _IN_WHEEL if _IN_WHEEL.is_dir() else _IN_CLONE
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -78,7 +80,7 @@ def _measure(name: str, settings: Settings, out: Path, console: Console) -> None
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m simulations papers",
+        prog="fl-lowrank simulate papers",
         description="Without a paper name: list the papers' claims, the stored "
         "results and the verdicts. With a name: measure that paper's claims, which "
         "takes a few minutes.",
@@ -111,7 +113,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--write",
         metavar="FILE",
-        help="regenerate the tables in a Markdown file from the results stored in "
-        "docs/papers",
+        help="regenerate the tables in a Markdown file from the stored results",
     )
     return parser

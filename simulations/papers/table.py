@@ -19,7 +19,7 @@ _BLOCK = re.compile(r"(?<=<!-- claims: )([\w-]+)( -->\n).*?(?=<!-- end -->)", re
 
 def command(name: str) -> str:
     """Return the command that measures a paper's claims."""
-    return f"python -m simulations papers {name}"
+    return f"fl-lowrank simulate papers {name}"
 
 
 def terminal_table(name: str, study: Study, measured: Measured) -> Table:

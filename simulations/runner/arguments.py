@@ -1,10 +1,11 @@
-"""The command line of ``python -m simulations``."""
+"""The command line of ``fl-lowrank simulate``."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from logging import CRITICAL
@@ -22,10 +23,11 @@ from fl_lowrank.defaults import (
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find
+from fl_lowrank.parsing.values import parse_path
 
 from ..command import FREE, add_folder_flags, output_folder
 from ..config import Settings, find_key
-from ..data import NATURAL, load_dataset
+from ..data import LOCAL, NATURAL, load_unconverted
 from ..data.partition import count_usable_owners
 from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
@@ -35,7 +37,8 @@ from ..results import RunFolder, predates_auto
 from ..sources import is_source
 from ..strategy import build_strategy
 from .cluster import check_cluster
-from .gpus import Placement, place_clients
+from .exporting import Export
+from .gpus import Placement, check_share, place_clients
 from .local import count_cores
 
 _DEFAULT_EXPERIMENT = "digits"
@@ -58,8 +61,8 @@ class Arguments:
     note: str = ""  # printed below the report
 
 
-def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
-    """Read the command line."""
+def read_arguments(argv: Sequence[str] | None = None) -> Arguments | Export:
+    """Read the command line, which asks for runs or, with --write-app, for an app."""
     found = _parser().parse_args(command.normalize_flags(argv))
     for module in getattr(found, "import"):
         _import(module)
@@ -105,6 +108,14 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
             "select one setting and one seed, or omit checkpoint."
         )
     check(runs)
+    if found.write_app is not None:
+        return _read_export(found, runs, root)
+    if any(run.settings.partition == LOCAL for run in runs):
+        raise SimulationError(
+            "run config: partition 'local' needs nodes with their own files, but all "
+            "simulated clients would read the same file; add --write-app FOLDER for a "
+            "deployment, or choose another partition."
+        )
     if found.engine == "flower" and any(run.settings.client_speed for run in runs):
         raise SimulationError(
             "run config: client-speed needs a virtual clock, which the flower engine "
@@ -131,6 +142,32 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments:
     )
 
 
+def _read_export(found: argparse.Namespace, runs: Sequence[Run], out: Path) -> Export:
+    """Return the request of --write-app, and reject what an app cannot express."""
+    folder = parse_path(found.write_app)
+    if folder is None:
+        raise SimulationError(
+            f"--write-app expects a folder, found {found.write_app!r}."
+        )
+    if len(runs) > 1:
+        raise SimulationError(
+            f"--write-app: an app has the settings of one run, found {len(runs)} runs; "
+            "select one setting and one seed."
+        )
+    for flag, value in (
+        ("--resume", found.resume),
+        ("--ray-address", found.ray_address),
+        ("--client-speed", runs[0].settings.client_speed),
+    ):
+        if value:
+            raise SimulationError(
+                f"--write-app: {flag} works only if this command trains; omit one of "
+                "the two flags."
+            )
+    check_share(runs[0].settings.device, found.num_gpus_per_client)
+    return Export(runs[0], folder.resolve(), out, found.num_gpus_per_client)
+
+
 def _with_client_per_owner(runs: list[Run]) -> list[Run]:
     """Take the number of clients from a custom dataset with the natural partition.
 
@@ -139,7 +176,7 @@ def _with_client_per_owner(runs: list[Run]) -> list[Run]:
     counts = []
     for settings in (run.settings for run in runs):
         if settings.partition == NATURAL and is_source(settings.dataset):
-            owners = load_dataset(settings.dataset, settings.train_samples).owners
+            owners = load_unconverted(settings.dataset, settings.train_samples).owners
             if owners is not None and (count := count_usable_owners(owners)):
                 counts.append(count)
     return [replace(run, num_clients=min(counts)) for run in runs] if counts else runs
@@ -218,7 +255,7 @@ def _format_epilog() -> str:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m simulations",
+        prog="fl-lowrank simulate",
         description="Simulate federated learning with compressed communication in "
         "Flower.\nRepeat a setting to compare its values: --uplink A --uplink B.",
         epilog=_format_epilog(),
@@ -284,6 +321,12 @@ def _parser() -> argparse.ArgumentParser:
         help="run the clients on the Ray cluster with this head; this machine must be "
         "one of its nodes (default: start Ray on this machine)",
     )
+    parser.add_argument(
+        "--write-app",
+        metavar="FOLDER",
+        help="train nothing, and write a Flower app with the settings of one run into "
+        "a new folder, for flwr run and deployments",
+    )
     title = "Keys of the run config. Repeat a flag to compare its values."
     add_flags(parser, title, Settings, action="append")
     return parser
@@ -291,6 +334,8 @@ def _parser() -> argparse.ArgumentParser:
 
 def _import(module: str) -> None:
     """Make a module's compressors available to spec strings in all processes."""
+    if os.getcwd() not in sys.path:  # only ``python -m`` adds the current folder
+        sys.path.append(os.getcwd())
     try:
         plugins.share_module(module)
     except (ImportError, ValueError) as error:

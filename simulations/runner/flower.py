@@ -5,14 +5,12 @@ from __future__ import annotations
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from ..errors import SimulationError
 from ..experiments import Run
 from ..results import RunFolder
-from .app_folder import copy_app
+from .app_folder import write_app
 from .failures import (
     LOG_NAME,
     RayTimeoutError,
@@ -25,6 +23,7 @@ from .local import count_cores
 from .processes import has_process
 from .progress import OnRound, RunMonitor
 from .superlink import CONNECTION, LocalSuperLink
+from .toml_text import to_toml
 
 _POLL_SECONDS = 0.2
 _CHECK_SECONDS = 2.0
@@ -48,7 +47,7 @@ def run_with_flower(
     with the reason, if the run does not complete.
     """
     with tempfile.TemporaryDirectory(prefix="flr-app-") as temporary:
-        app = copy_app(Path(temporary))
+        app = write_app(Path(temporary), run.settings)
         try:
             _run_once(link, app, run, folder, on_round, placement)
         except RayTimeoutError:
@@ -84,8 +83,6 @@ def _run_once(
         "--stream",
         "--federation-config",
         to_toml(federation),
-        "--run-config",
-        to_toml(run.settings.to_run_config()),
         log_path=log_path,
     )
     _watch(link, process, RunMonitor(folder, on_round))
@@ -129,33 +126,3 @@ def _watch(
             raise SimulationError(f"Flower's SuperLink died; see {link.log_path}.")
         time.sleep(_POLL_SECONDS)
     monitor.report()
-
-
-def to_toml(config: Mapping[str, Any]) -> str:
-    """Format a run config as one line for ``flwr run --run-config``.
-
-    Rejects strings that TOML cannot represent, such as file names that are not valid
-    Unicode.
-    """
-    return " ".join(f"{key}={_toml_value(key, v)}" for key, v in config.items())
-
-
-def _toml_value(key: str, value: str | float) -> str:
-    """Format a TOML value, with Unicode escapes for all special characters.
-
-    Flower ends a string at the first quotation mark, even at one escaped with a
-    backslash.
-    """
-    if not isinstance(value, str):
-        return repr(value).lower()  # TOML's spelling of true, 1e-05 and inf
-    if any("\ud800" <= character <= "\udfff" for character in value):
-        raise SimulationError(
-            f"run config: {key} must be valid Unicode, found {value!r}: rename the "
-            "file or folder."
-        )
-    return f'"{"".join(map(_escaped, value))}"'
-
-
-def _escaped(character: str) -> str:
-    is_plain = " " <= character <= "~" and character not in '"\\'
-    return character if is_plain else f"\\U{ord(character):08X}"

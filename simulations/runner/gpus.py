@@ -1,7 +1,7 @@
 """Decide before a run which GPUs it uses, and how many clients share each.
 
 The GPUs are surveyed in a process of its own, which gives their memory back when it
-ends: ``python -m simulations.runner.gpus [ADDRESS]`` prints the result.
+ends: ``python -m fl_lowrank.simulations.runner.gpus [ADDRESS]`` prints the result.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from typing import Any
 
 import torch
 
-from ..config import PROJECT_FOLDER
 from ..devices import (
     NO_GPU,
     VISIBLE_AMD_GPUS,
@@ -32,7 +31,7 @@ from ..devices import (
 )
 from ..errors import SimulationError
 from .cluster import cluster_environment
-from .local import count_cores
+from .local import IMPORT_FOLDER, count_cores
 from .local_ray import NO_REPORTS
 
 #: The GPU memory that is counted for each process: its CUDA context, and a ResNet-18
@@ -157,11 +156,9 @@ def place_clients(device: str, asked: float = 0.0, ray_address: str = "") -> Pla
     SimulationError
         If the device or the share needs a GPU that cannot be used.
     """
-    _check_share(asked)
+    check_share(device, asked)
     flag = f"--num-gpus-per-client {asked:g}" if asked else "--device cuda"
     if device == "cpu":
-        if asked:
-            raise SimulationError(f"{flag} contradicts --device cpu; omit one of them.")
         return Placement()
     needs_gpu = bool(asked) or device == "cuda"
     machines = [m for m in survey_machines(ray_address) if m.problem != NO_GPU]
@@ -239,12 +236,18 @@ def check_gpus(asked: float) -> None:
     place_clients("auto", asked)
 
 
-def _check_share(asked: float) -> None:
+def check_share(device: str, asked: float) -> None:
+    """Reject a share of a GPU that is invalid on any machine."""
     least = 1 / _RAY_UNITS
     if asked != 0 and not (least <= asked < 1 or (asked >= 1 and asked.is_integer())):
         raise SimulationError(
             "--num-gpus-per-client must be a fraction of a GPU, e.g. 0.2 for five "
             f"clients per GPU, or an integer, found {asked:g}."
+        )
+    if asked and device == "cpu":
+        raise SimulationError(
+            f"--num-gpus-per-client {asked:g} contradicts --device cpu; omit one of "
+            "them."
         )
 
 
@@ -269,8 +272,8 @@ def survey_machines(ray_address: str = "") -> Sequence[Machine]:
         environment |= cluster_environment(ray_address)
     try:
         done = subprocess.run(
-            [sys.executable, "-m", "simulations.runner.gpus", ray_address],
-            cwd=PROJECT_FOLDER,
+            [sys.executable, "-m", __name__, ray_address],
+            cwd=IMPORT_FOLDER,
             env=environment,
             capture_output=True,
             encoding="utf-8",
@@ -318,7 +321,7 @@ def _survey_cluster(address: str) -> list[Machine]:
 
 def _survey_node(num_cores: int, num_gpus: int) -> dict[str, Any]:
     # Ray pickles this function by value, so it imports the module by its real name.
-    from simulations.runner.gpus import survey_this_machine
+    from fl_lowrank.simulations.runner.gpus import survey_this_machine
 
     return asdict(survey_this_machine(num_cores, num_gpus))
 

@@ -48,7 +48,9 @@ def run_in_parallel(
     One runs at a time in each of the `slots` of `list_slots`, on one core. If one
     fails, the others are stopped, and `SimulationError` is raised with the reason.
     """
-    context = process_context("simulations.client_app", "simulations.server_app")
+    context = process_context(
+        "fl_lowrank.simulations.client_app", "fl_lowrank.simulations.server_app"
+    )
     waiting, free = list(runs), list(slots)
     working: list[_Job] = []
     try:

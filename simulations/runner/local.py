@@ -10,6 +10,10 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+import fl_lowrank
+
+#: The folder from which this process has imported fl-lowrank.
+IMPORT_FOLDER = Path(fl_lowrank.__file__).resolve().parents[1]
 #: A Unix socket's path may have 103 bytes, of which Ray needs 72 below its folder.
 _LONGEST_SOCKET_FOLDER = 31
 _SHORT_PARENTS = ("/tmp", "/var/tmp", "/dev/shm")

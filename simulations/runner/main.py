@@ -12,8 +12,8 @@ from typing import Any
 from rich.console import Console
 
 from ..command import run_command
-from ..config import Settings, default_run_config
-from ..data import NATURAL, hash_dataset, load_dataset
+from ..config import PROJECT_FOLDER, Settings, default_run_config
+from ..data import NATURAL, load_unconverted
 from ..data.custom import share_datasets
 from ..data.dataset import DATA_VARIABLE, data_folder
 from ..data.partition import share_partitions
@@ -22,14 +22,16 @@ from ..experiments import Run
 from ..preflight import check_task
 from ..report.main import write_report
 from ..results import DATA_HASH, RunFolder, write_names
+from ..server_data import hash_server_data
 from ..sources import is_source, share_start_folder
 from .arguments import Arguments, read_arguments
+from .exporting import Export, export_app
 from .flower import run_with_flower
 from .gpus import Placement
 from .in_process import list_slots, run_in_parallel
-from .local import count_cores
+from .local import IMPORT_FOLDER, count_cores
 from .progress import Display
-from .resuming import NUM_CLIENTS, RequestedRun, runs_to_do
+from .resuming import NUM_CLIENTS, RequestedRun, runs_to_do, with_stored_form
 from .superlink import LocalSuperLink
 
 _CHECKPOINT = "run.ckpt"
@@ -38,7 +40,14 @@ _CHECKPOINT = "run.ckpt"
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the requested experiment; return 0 only if every run completed."""
     with share_start_folder():
-        return run_command(lambda: _run(read_arguments(argv), Console()))
+        return run_command(lambda: _execute(read_arguments(argv), Console()))
+
+
+def _execute(request: Arguments | Export, console: Console) -> None:
+    if isinstance(request, Export):
+        print(export_app(request))
+    else:
+        _run(request, console)
 
 
 def _run(arguments: Arguments, console: Console) -> None:
@@ -52,6 +61,11 @@ def _run(arguments: Arguments, console: Console) -> None:
         _with_folder(run, root if alone else root / run.name, alone=alone)
         for run in arguments.runs
     ]
+    if arguments.resume:
+        runs = [
+            dataclasses.replace(run, settings=with_stored_form(run.settings, root))
+            for run in runs
+        ]
     asked = [(run, _asked(run, resume=arguments.resume)) for run in runs]
     left = runs_to_do(
         asked, root, _with_defaults, arguments.compared, resume=arguments.resume
@@ -81,13 +95,13 @@ def _run(arguments: Arguments, console: Console) -> None:
             ENGINES[arguments.engine](left, root, arguments, console)
     write_report(root, console)
     _announce(arguments.note, console)
-    console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
+    _announce(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}", console)
 
 
 def _check_tasks(runs: Sequence[Run], console: Console) -> None:
     """Fail now if data are missing or a model does not fit, not when clients start."""
     tasks = {
-        (x.dataset, x.train_samples, x.model, x.batch_size): x
+        (x.dataset, x.train_samples, x.model, x.batch_size, x.samples, x.device): x
         for x in (run.settings for run in runs)
     }
     announced = set()
@@ -103,7 +117,7 @@ def _describe_unused_owners(run: Run) -> str:
     settings = run.settings
     if settings.partition != NATURAL or not is_source(settings.dataset):
         return ""
-    owners = load_dataset(settings.dataset, settings.train_samples).owners
+    owners = load_unconverted(settings.dataset, settings.train_samples).owners
     if owners is None or (num_owners := len(owners.unique())) <= run.num_clients:
         return ""
     return f"Only the {run.num_clients} largest of {num_owners} owners are clients."
@@ -156,9 +170,7 @@ def _with_folder(run: Run, folder: Path, *, alone: bool) -> Run:
 def _asked(run: Run, *, resume: bool) -> RequestedRun:
     settings = run.settings.to_run_config() | {NUM_CLIENTS: run.num_clients}
     if resume:
-        settings[DATA_HASH] = hash_dataset(
-            run.settings.dataset, run.settings.train_samples
-        )
+        settings[DATA_HASH] = hash_server_data(run.settings)
     last = {"round": run.settings.num_rounds}
     return RequestedRun(Path(run.settings.out), settings, last)
 
@@ -179,7 +191,13 @@ def _with_flower(
     runs: Sequence[Run], root: Path, arguments: Arguments, console: Console
 ) -> None:
     console.print("Starting Flower's SuperLink and Ray; this takes a few seconds.")
-    link = LocalSuperLink(root / "superlink.log", ray_address=arguments.ray_address)
+    # A clone runs its own code, even if another fl-lowrank is installed, or none.
+    is_clone = PROJECT_FOLDER == IMPORT_FOLDER
+    link = LocalSuperLink(
+        root / "superlink.log",
+        ray_address=arguments.ray_address,
+        import_folder=IMPORT_FOLDER if is_clone else None,
+    )
     announced = Placement()
     with link, Display(console) as display:
         for run in runs:

@@ -30,6 +30,7 @@ from .processes import MARK, stop_marked_processes
 
 CONNECTION = "fl-lowrank-local"
 SIMULATION = ("--insecure", "--simulation")
+NO_TELEMETRY = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
 _START_SECONDS = 600.0  # a crashed SuperLink is detected immediately
 _POLL_SECONDS = 0.1
 
@@ -40,6 +41,7 @@ class LocalSuperLink:
     `options` are passed to ``flower-superlink``; the default selects Flower's
     simulation runtime. `trust` is the line of Flower's config.toml that tells ``flwr``
     how to verify the connection. With `ray_address`, simulations run on that cluster.
+    All processes look for modules in `import_folder` first.
     """
 
     def __init__(
@@ -49,6 +51,7 @@ class LocalSuperLink:
         options: Sequence[str] = SIMULATION,
         trust: str = "insecure = true",
         ray_address: str = "",
+        import_folder: Path | None = None,
     ) -> None:
         self.log_path = log_path
         self.mark = uuid.uuid4().hex
@@ -56,6 +59,7 @@ class LocalSuperLink:
         self._options = options
         self._trust = trust
         self.ray_address = ray_address
+        self._import_folder = import_folder
         self._home = Path(tempfile.mkdtemp(prefix="flr-"))
         self._ray_folder = make_socket_folder()
         self._process: subprocess.Popen[bytes] | None = None
@@ -131,11 +135,13 @@ class LocalSuperLink:
             MARK: self.mark,
             "PYTHONIOENCODING": "utf-8",
             "FLWR_HOME": str(self._home),
-            "FLWR_TELEMETRY_ENABLED": "0",
-            "FLWR_DISABLE_UPDATE_CHECK": "1",
+            **NO_TELEMETRY,
             **NO_REPORTS,
             **SHOW_GPUS,
         }
+        if self._import_folder is not None:
+            folders = str(self._import_folder), environment.get("PYTHONPATH")
+            environment["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
         if self.ray_address:
             return environment | cluster_environment(self.ray_address)
         environment["RAY_TMPDIR"] = str(self._ray_folder)

@@ -25,14 +25,15 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def strangers_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create an environment with the wheel, which shares all other packages."""
-    folder = tmp_path_factory.mktemp("environment")
+    return create_environment(tmp_path_factory.mktemp("environment"), str(wheel))
+
+
+def create_environment(folder: Path, requirement: str) -> Path:
+    """Install only fl-lowrank into a new environment, and return its Python."""
     subprocess.run(
         [sys.executable, "-m", "venv", "--without-pip", str(folder)], check=True
     )
     python = folder / "bin" / "python"
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-    install = ["--python", str(python), "install", "--quiet", "--no-deps", "--no-index"]
-    subprocess.run([*pip, *install, str(wheel)], check=True)
     newest = python_with("newest")
     dependencies = [Path(sysconfig.get_path("purelib"))]
     if newest is not None:
@@ -41,6 +42,11 @@ def strangers_python(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> P
     # editable install of the repository stays invisible.
     lines = "".join(f"{path}\n" for path in dependencies)
     (site_packages(folder) / "dependencies.pth").write_text(lines)
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+    install = ["--python", str(python), "install", "--quiet", "--no-deps", "--no-index"]
+    # The shared packages include the build backend, and the clone's own installation.
+    install += ["--no-build-isolation", "--ignore-installed"]
+    subprocess.run([*pip, *install, requirement], check=True)
     # Flower starts its helpers by name.
     flower = next(iter(distributions(name="flwr", path=list(map(str, dependencies)))))
     for command in flower.entry_points:

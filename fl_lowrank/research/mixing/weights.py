@@ -161,7 +161,7 @@ def best_constant(topology: Topology) -> Mixing:
 def fastest(topology: Topology) -> Mixing:
     """Find the weights that minimize rho, by solving a semidefinite program.
 
-    Requires cvxpy: ``pip install "fl-lowrank[fdla]"``. Some weights may be negative. On
+    Requires cvxpy, which the extra ``fdla`` installs. Some weights may be negative. On
     edge-transitive graphs, `best_constant` returns the same weights.
 
     Raises

@@ -4,7 +4,7 @@ There is no Flower and no local training, and values are float64, so only the
 error-feedback state matters. Gradient descent reaches any precision if the clients'
 state and the server's stay consistent, and stalls if they diverge.
 
-``python -m simulations lossy`` runs every problem with every fault scenario.
+``fl-lowrank simulate lossy`` runs every problem with every fault scenario.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``python -m simulations lossy``: run all scenarios, and check their outcomes."""
+"""``fl-lowrank simulate lossy``: run all scenarios, and check their outcomes."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def show(rows: Sequence[LossyRun], console: Console) -> None:
 
 def _run(argv: Sequence[str] | None, console: Console) -> None:
     parser = argparse.ArgumentParser(
-        prog="python -m simulations lossy",
+        prog="fl-lowrank simulate lossy",
         description="Test EF21's convergence under message loss, client crashes and "
         "state loss.",
     )

@@ -1,4 +1,4 @@
-"""``python -m simulations moments``: measure all families, and judge the claims."""
+"""``fl-lowrank simulate moments``: measure all families, and judge the claims."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def _short(error: float) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m simulations moments",
+        prog="fl-lowrank simulate moments",
         description="Compare compressors on AdamW's moments, sampled while training a "
         "language model.",
     )

@@ -1,4 +1,4 @@
-"""Compression of AdamW's moments: what ``python -m simulations moments`` measures."""
+"""Compression of AdamW's moments: what ``fl-lowrank simulate moments`` measures."""
 
 from __future__ import annotations
 

@@ -169,5 +169,5 @@ def test_without_networkx_the_error_says_what_to_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "networkx", None)
-    with pytest.raises(ImportError, match=r'pip install "fl-lowrank\[decentralised\]"'):
+    with pytest.raises(ImportError, match=r"pip install .*\[decentralised\]"):
         cycle(4)

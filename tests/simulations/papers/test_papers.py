@@ -28,7 +28,7 @@ def test_the_manual_shows_the_published_figures() -> None:
     text = (PUBLISHED.parent / "papers.md").read_text(encoding="utf-8")
     assert "<!-- claims:" in text
     assert with_tables(text, published_table) == text, (
-        "regenerate the tables with python -m simulations papers --write docs/papers.md"
+        "regenerate the tables with fl-lowrank simulate papers --write docs/papers.md"
     )
 
 

@@ -326,7 +326,7 @@ WATCH = """
 import os, pathlib, sys
 
 def watch(event, arguments):
-    if event == "import" and arguments[0] == "simulations.training":
+    if event == "import" and arguments[0] == "fl_lowrank.simulations.training":
         seen = pathlib.Path(__file__).with_name(f"{os.getpid()}.gpus")
         seen.write_text(os.environ["CUDA_VISIBLE_DEVICES"])
 

@@ -44,7 +44,7 @@ def _create_lazy_weights(model: nn.Module, x: Tensor) -> None:
     """Call a model once, on the GPU only if its own code creates tensors there."""
     model.eval()
     try:
-        model.cpu()(x)
+        model(x)
     except RuntimeError as error:
         if not is_device_error(error, x.device) or not torch.cuda.is_available():
             raise

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 from flwr.app import Message
 from rich.console import Console
 
@@ -18,10 +17,8 @@ from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.flower.serialization import unpack
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import Request
-from simulations import client_app as client_module
 from simulations.client_app import app as client_app
 from simulations.config import Settings, default_run_config
-from simulations.connecting import PartitionInfo
 from simulations.data import partition_dataset
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
@@ -341,19 +338,3 @@ def test_rounds_record_the_bytes_of_each_array(uplink: str, tmp_path: Path) -> N
     write_report(tmp_path, Console(file=shown, width=100), arrays=True)
     assert "│8.weight " in shown.getvalue() or uplink.startswith("budget")
     assert "│envelope " in shown.getvalue()
-
-
-def test_cached_partitions_stay_on_the_cpu(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    # The meta device stands in for a GPU.
-    monkeypatch.setattr(client_module, "select_device", lambda _: torch.device("meta"))
-    settings = _settings()
-    grid = _grid(settings)
-    for context in grid.contexts.values():
-        x, y = client_module._samples(settings, context, held_out=False)
-        assert x.is_meta
-        assert y.is_meta
-        place = PartitionInfo.of(context)
-        for part in client_module._partition(settings.partitioning, place):
-            assert not any(tensor.is_meta for tensor in part)

@@ -6,8 +6,10 @@ import pytest
 import torch
 from torch.nn import functional
 
+from simulations.config import Settings
 from simulations.data import load_dataset
 from simulations.models import build_model
+from simulations.runner.in_process import train_over_loopback
 from simulations.training import SGD, evaluate, loss_gradient, train_locally
 
 
@@ -112,6 +114,21 @@ def test_training_learns_and_is_reproducible() -> None:
         assert after[1] > 0.85 > before[1]
         accuracies.append(after)
     assert accuracies[0] == accuracies[1]
+
+
+def test_one_batch_at_a_time_moves_to_the_device(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sizes, move = [], torch.Tensor.to
+
+    def record_move(x, *args, **options):
+        if x.ndim == 4 and args and isinstance(args[0], torch.device):
+            sizes.append(len(x))
+        return move(x, *args, **options)
+
+    monkeypatch.setattr(torch.Tensor, "to", record_move)
+    train_over_loopback(1, Settings(model="logistic", partition="iid", num_rounds=1))
+    assert max(sizes) == 256  # of 1,437 training and 360 test samples
 
 
 def test_evaluation_in_batches_equals_evaluation_at_once() -> None:

@@ -100,7 +100,7 @@ def share_datasets(names: Iterable[str]) -> Iterator[None]:
                 torch.save(fields, _locate(folder, source))
             except (OSError, RuntimeError) as error:
                 raise SimulationError(
-                    f"dataset {source}: the converted samples could not be written to "
+                    f"dataset {source}: the samples could not be written to "
                     f"{folder} ({error}); set TMPDIR to a folder with more space."
                 ) from error
         os.environ[_FOLDER_VARIABLE] = folder

@@ -41,6 +41,7 @@ def format_install_command(extra: str) -> str:
         origin = json.loads(text or "{}")
         url = origin["url"]
         if vcs := origin.get("vcs_info"):
+            url = url.replace("file:///", "file://localhost/")  # pip 23 needs a host
             url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
         if not url.startswith("file:"):
             return f'pip install "fl-lowrank[{extra}] @ {url}"'

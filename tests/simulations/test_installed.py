@@ -153,7 +153,8 @@ def test_the_written_app_runs_as_printed(strangers_python, tmp_path, monkeypatch
 @pytest.mark.slow(minutes=1)
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs git's history")
 def test_the_last_commit_installs_from_a_git_url(tmp_path):
-    requirement = f"fl-lowrank[simulations] @ git+{REPOSITORY.as_uri()}"
+    url = REPOSITORY.as_uri().replace(":///", "://localhost/")  # pip 23 needs a host
+    requirement = f"fl-lowrank[simulations] @ git+{url}"
     python = create_environment(tmp_path / "environment", requirement)
     text = simulate(python, "--engine loopback --num-rounds 1 --name run")
     assert "plain Flower: a stored run" in text

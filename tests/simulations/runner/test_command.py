@@ -161,11 +161,13 @@ def test_run_from_another_folder_writes_its_results(
     assert {path.name for path in folder.iterdir()} == {
         "config.json",
         "log.txt",
+        "model.pt",
         "partition.json",
         "plot.png",
         "rounds.jsonl",
         "run.ckpt",
         "run.ckpt.references",
+        "summary.csv",
         "time.json",
     }
     assert len(RunFolder(folder).read_rounds()) == 3
@@ -183,8 +185,8 @@ def test_experiment_resumes_only_its_incomplete_run(tmp_path: Path) -> None:
     files = {path: path.read_bytes() for path in root.rglob("rounds.jsonl")}
     assert len(files) == 6
     rows = [line for line in outcome.stdout.splitlines() if "│" in line]
-    assert len(rows) == 4, outcome.stdout  # two settings in two tables
-    assert all("±" in row for row in rows[:2])
+    assert len(rows) == 5, outcome.stdout  # two tables of two, and one difference
+    assert all("±" in row for row in rows[:3])
 
     path = root / "identity" / "seed-1" / "rounds.jsonl"
     stopped = RunFolder(path.parent)
@@ -194,7 +196,7 @@ def test_experiment_resumes_only_its_incomplete_run(tmp_path: Path) -> None:
     assert outcome.exit_code == 0, outcome
     assert "identity/seed-1: round 2/2" in outcome.stdout
     assert outcome.stdout.count("round 2/2") == 1
-    assert len([line for line in outcome.stdout.splitlines() if "│" in line]) == 4
+    assert len([line for line in outcome.stdout.splitlines() if "│" in line]) == 5
     again = [entry["accuracy"] for entry in stopped.read_rounds()]
     assert again == [entry["accuracy"] for entry in before]
 

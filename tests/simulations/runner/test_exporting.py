@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import shlex
-import tomllib
 from pathlib import Path
 
 import pytest
-from flwr.common.config import parse_config_args
+from flwr.cli.build import build_fab_from_disk
+from flwr.common.config import get_fab_config, parse_config_args
 
 from fl_lowrank.__main__ import main
 from simulations.config import default_run_config
@@ -22,13 +22,14 @@ def simulate(flags: str) -> int:
     return main(["simulate", *shlex.split(flags)])
 
 
+@pytest.mark.filterwarnings("ignore:GitWildMatchPattern")  # Flower uses an old name
 def test_the_app_has_the_settings_of_one_run(tmp_path, capsys):
     """The machine that writes the app needs neither the data nor a GPU."""
     flags = '--dataset "Jo\'s [ü].npz" --model task.py:Net --partition local --lr 1e-5'
     flags += " --num-clients 7 --checkpoint a.ckpt --num-gpus-per-client 1 --name b"
     assert simulate(f"{flags} --write-app 'my app'") == 0
     assert [path.name for path in tmp_path.iterdir()] == ["my app"]
-    project = tomllib.loads(Path("my app/pyproject.toml").read_text("utf-8"))
+    project = get_fab_config(build_fab_from_disk(tmp_path / "my app"))
     assert project["project"]["dependencies"] == []
     assert project["tool"]["flwr"]["app"]["config"] == default_run_config() | {
         "dataset": str(tmp_path / "Jo's [ü].npz"),

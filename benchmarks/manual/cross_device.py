@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from fl_lowrank.defaults import DEFAULT_UPLINK
-
 from .. import accuracy, federation
 from ..tasks.fleet_tasks import TASKS
 from .policy import Setup, describe_task
@@ -21,18 +19,14 @@ METHODS: dict[str, federation.Settings] = {
     "plain": None,
     "default": {},
     "precise": {"preset": "precise"},
-    # A spec string that is written out relaxes for absent clients too.
-    "relaxing": {"uplink": DEFAULT_UPLINK},
     "unbiased": {"uplink": "sparse_dithering_unbiased(omega=1)", "feedback": "plain"},
 }
 #: The methods of each task, in addition to plain Flower and the default.
 _OTHER_METHODS = {
-    "shakespeare": ("relaxing", "unbiased"),
-    "cifar10": ("relaxing", "unbiased"),
+    "shakespeare": ("unbiased",),
+    "cifar10": ("unbiased",),
     "batchnorm": ("precise",),
     "batchnorm32": ("precise",),
-    "fedbuff": ("relaxing",),
-    "sites_in_turn": ("relaxing",),
 }
 #: The README's tasks, in which FedAvg samples from 200 clients. The gain of
 #: ``batchnorm32`` is within its standard error, and would promise too much there.
@@ -69,7 +63,7 @@ def compute_ratio(results: Results, task: str, method: str, *figures: str) -> fl
 
 
 def _list_methods(task: str) -> list[str]:
-    return ["plain", "default", *_OTHER_METHODS[task]]
+    return ["plain", "default", *_OTHER_METHODS.get(task, ())]
 
 
 def _format_row(results: Results, task: str, method: str) -> list[str]:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import logging
 from contextlib import ExitStack
-from unittest import mock
-
-from fl_lowrank.downlink.target import Target
 
 from .. import federation
 from ..tasks.pretrained_cnns import NETWORKS, measure_first_copy, train_fleet
@@ -21,10 +18,7 @@ from .results import (
     format_table,
 )
 
-#: The default preset, with the same relative error limit for arrays of all sizes.
-EQUAL_LIMITS = "equal limits"
 METHODS: dict[str, federation.Settings] = {
-    EQUAL_LIMITS: {},
     "default": {},
     "precise": {"preset": "precise"},
 }
@@ -36,8 +30,6 @@ def measure(task: str, method: str, seed: int = 0) -> Figures:
     with ExitStack() as stack:
         logging.disable(logging.WARNING)
         stack.callback(logging.disable, logging.NOTSET)
-        if method == EQUAL_LIMITS:
-            stack.enter_context(mock.patch.object(Target, "typical_numel", 1))
         if task == FLEET:
             return train_fleet("MobileNetV3-small", METHODS.get(method), seed)
         return measure_first_copy(task, METHODS[method])

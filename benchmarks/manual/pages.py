@@ -11,7 +11,7 @@ from .summary import SUMMARIES
 
 PAGES = (
     ROOT / "README.md",
-    *(ROOT / "docs" / f"{name}.md" for name in ("benchmarks", "limits")),
+    *(ROOT / "docs" / f"{name}.md" for name in ("benchmarks", "limits", "simulations")),
 )
 PICTURE = ROOT / "docs" / "comparison.png"
 _BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)

@@ -1,4 +1,4 @@
-"""The runs of ``python -m simulations families``, without Ray."""
+"""The runs of ``fl-lowrank simulate families``, without Ray."""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from benchmarks.fleet import VARIANTS, Fleet, measure
@@ -20,6 +22,7 @@ def test_a_byte_limit_trades_storage_for_the_traffic_of_returning_devices() -> N
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not os.environ.get("FL_LOWRANK_DATA"), reason="needs Fashion-MNIST")
 def test_the_load_of_paired_runs_has_their_bytes_and_the_stored_references():
     fleet, model_bytes = SampledFleet(2, 6, (16,), 3), 4 * (785 * 16 + 17 * 10)
     plain, own = (measure_load(fleet, 0, compressed=flag) for flag in (False, True))

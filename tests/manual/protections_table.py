@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from fl_lowrank.defaults import MAX_ABSENCE, PRESETS
+from fl_lowrank.defaults import MAX_ABSENCE, MAX_COUNTED_ABSENCE, PRESETS
 from fl_lowrank.downlink.precision import REFACTORED_NMSE, START_NMSE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
@@ -77,6 +77,12 @@ _ERROR_TARGETS = (
     ),
 )
 _UPLINK = (
+    (
+        "The largest factor on the size target, if [clients train rarely]"
+        "(#sampled-clients)",
+        lambda p: str(MAX_COUNTED_ABSENCE if p.protections.scales_with_absence else 1),
+        _UNCHANGED,
+    ),
     (
         "A run of one round sends its updates losslessly (Message API)",
         lambda p: "yes",

@@ -13,6 +13,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
+from benchmarks.manual import catalog
+from benchmarks.manual.summary import list_typical_results
 from fl_lowrank.clients import CompressionMod, build_gradient_fn
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.digit_apps import X, Y, accuracy, sgd
@@ -113,8 +115,10 @@ def test_each_printed_setting_saves_what_the_readme_claims():
     assert all(uplink > 10 for uplink, _ in families)
 
 
-def test_the_opening_promises_no_smaller_loss_than_its_rows_show():
-    bound = float(re.search(r"within ([\d.]+) percentage points", README)[1])
-    for row in "A few sites", "A large fleet":
-        worst = re.search(rf"\[{row}\].*\| (\S+) to \S+ points", README)[1]
-        assert -float(worst) <= bound
+def test_the_opening_names_each_typical_task_that_misses_its_bound():
+    opening, _, _ = README.partition("```")
+    assert "within 0.5 percentage points" in opening
+    results = {name: catalog.load_results(name) for name in catalog.BENCHMARKS}
+    typical = list_typical_results(results)
+    misses = {task: f"{-gap:.1f}" for task, (_, gap) in typical.items() if gap < -0.5}
+    assert dict(re.findall(r"`(\w+)`\S* loses (\d+\.\d)", opening)) == misses

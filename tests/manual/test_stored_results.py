@@ -14,6 +14,7 @@ from benchmarks.manual import (
     cross_device,
     fine_tuning,
     large_training,
+    sampled,
     tables,
     training,
 )
@@ -56,11 +57,8 @@ def test_the_manual_shows_fleets_that_lose_half_a_point_at_most(task):
     assert fmean(cross_device.list_gaps(results, task, "default")) >= -0.5
 
 
-@pytest.mark.parametrize("task", [x for x in fleet_tasks.TASKS if "batchnorm" not in x])
-def test_the_manual_shows_that_a_relaxing_target_loses_more(task):
-    results = load_results("cross-device")
-    gap = fmean(cross_device.list_gaps(results, task, "default"))
-    assert gap > fmean(cross_device.list_gaps(results, task, "relaxing"))
+def test_the_manual_shows_sampled_clients_that_lose_half_a_point_on_average_at_most():
+    assert fmean(sampled.list_mean_gaps(load_results("sampled"), "default")) >= -0.5
 
 
 @pytest.mark.parametrize("task", tables.FLOAT64_TASKS)

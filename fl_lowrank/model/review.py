@@ -81,7 +81,7 @@ class Draft(ABC):
 
     @abstractmethod
     def correct(self) -> None:
-        """Set `corrections`, and do to the sender's state what they do."""
+        """Set `corrections` for the last encoding."""
 
 
 def encode_and_review(draft: Draft, codec: ModelCodec) -> None:

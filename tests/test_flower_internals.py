@@ -76,6 +76,7 @@ MAY_USE_INTERNALS = {
     "tests/releases/app.py",
     "tests/releases/changing_client.py",
     "tests/clients/storage/test_state_format.py",
+    "tests/simulations/runner/test_exporting.py",
     "tests/simulations/runner/test_flower.py",
     "tests/strategies/messaging/test_downlink.py",
     "tests/support/superlink_grid.py",

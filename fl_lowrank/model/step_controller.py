@@ -287,7 +287,8 @@ def _count_shared_bytes(
     codec: ModelCodec, update: SplitUpdate
 ) -> tuple[int, list[int]]:
     """Return the bytes sent with a shared step, and each such group's dense bytes."""
-    if not codec.searches:
+    requested = codec.shared_compressor
+    if requested is None or not requested.searches:
         return 0, []
     layout = update.layout
     # A group may have been split by scale; its size target covers all of its payloads.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from matplotlib import colormaps, image
+from matplotlib import image
+from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure
 
 from fl_lowrank.compare import Comparison
@@ -162,8 +163,14 @@ def test_equal_curves_are_visible_at_whole_rounds(curve, tmp_path, monkeypatch):
     monkeypatch.setattr(Figure, "savefig", save)
     compare(*[[{"server loss": curve}]] * 2).save(tmp_path)
     assert all(tick == round(tick) for tick in figures[0].axes[0].get_xticks())
-    panel = image.imread(tmp_path / "server-loss.png")[:330, :550, :3]
-    for color in colormaps["tab10"].colors[:3]:
+    # Without the frame and the labels, which are as black as the baseline.
+    box = figures[0].axes[0].get_position().padded(-0.005)
+    picture = image.imread(tmp_path / "server-loss.png")[::-1, :, :3]
+    (left, bottom), (right, top) = (box.get_points() * picture.shape[1::-1]).astype(int)
+    panel = picture[bottom:top, left:right]
+    colors = {to_rgb(line.get_color()) for line in figures[0].legends[0].get_lines()}
+    assert len(colors) == 3
+    for color in colors:
         assert np.isclose(panel, color, atol=0.01).all(axis=2).sum() > 10
 
 

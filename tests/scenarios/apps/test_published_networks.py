@@ -189,7 +189,11 @@ def test_a_published_network_is_an_ordinary_app(
     with logged() as lines:
         model = run(UPLINKS[family])
 
-    assert not [line for line in lines if "Compress" in line]
+    # A client cannot prove that a shortened list omits the personal arrays.
+    doubts = [line for line in lines if "a personal array may have been sent" in line]
+    is_shortened_list = api == "legacy" and reply != "whole"
+    assert len(doubts) <= (NUM_CLIENTS if is_shortened_list else 0)
+    assert [line for line in lines if "Compress" in line] == doubts
     positions = [federation.names.index(name) for name in federation.returned]
     assert origins == [positions] * NUM_CLIENTS * NUM_ROUNDS
     initial, updates = federation.initial, federation.updates

@@ -1,4 +1,4 @@
-"""Measure the figures of the manual, and regenerate its tables and its picture.
+"""Measure the figures of the manual, and regenerate its tables and its pictures.
 
 Only missing runs are measured: those that ``docs/results`` lacks, or holds with another
 precision policy than today's. An interrupted command therefore continues where it

@@ -22,6 +22,7 @@ from .secure import SECURE
 from .short_runs import SHORT_RUNS
 from .simulated_families import SIMULATED_FAMILIES
 from .tables import TABLES
+from .tradeoff import SIMULATED_TRADEOFF
 from .training import TRAINING
 
 BENCHMARKS = {
@@ -41,6 +42,7 @@ BENCHMARKS = {
     "privacy": PRIVACY,
     "secure": SECURE,
     "simulated-families": SIMULATED_FAMILIES,
+    "tradeoff": SIMULATED_TRADEOFF,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,
     "fresh-processes": FRESH_PROCESSES,

@@ -172,10 +172,12 @@ def compute_ratio(results: Results, task: str, method: Method, figure: str) -> f
 
 
 def _format_row(results: Results, task: str, method: Method) -> tuple[str, ...]:
-    quality, megabytes, seconds = (
+    quality, megabytes = (
         results.average(figure, task=task, **method.settings)
-        for figure in ("quality", "megabytes", "seconds")
+        for figure in ("quality", "megabytes")
     )
+    # Only the first seed's runs must come from one machine.
+    seconds = results.average("seconds", task=task, seed=SEEDS[0], **method.settings)
     return (
         method.family,
         "" if method.spec in (_UNCOMPRESSED, AUTO) else f"`{method.spec}`",

@@ -16,15 +16,13 @@ from .. import sockets
 from .results import Benchmark, Figures, Results, format_table, pair_runs
 
 #: Mbit/s of the uplink and the downlink.
-LINKS = [(5, 20)]
+LINKS = [(5, 20), (100, 100)]
 _TRIP_SECONDS = 0.04
 _CONFIG = {
     **{"dataset": "fashion-mnist", "model": "cnn", "train-samples": 2000, "lr": 0.05},
     **{"local-steps": 20, "batch-size": 32, "fraction-evaluate": 0.0},
     **{"num-rounds": 4, "evaluate-every": 4},
 }
-#: What the clients import besides PyTorch and Flower.
-_MODULES = "flwr_datasets.partitioner", "torch._dynamo"
 _NUM_ARRAYS = 122
 _WAYS = {
     "FedAvg": "plain Flower",
@@ -38,7 +36,7 @@ def measure_rounds(mbit_up: int, mbit_down: int, *, compressed: bool) -> Figures
     config = _CONFIG | {"uplink": AUTO if compressed else "none"}
     link = Link(_TRIP_SECONDS, mbit_up, mbit_down)
     with tempfile.TemporaryDirectory() as folder:
-        with Federation(Path(folder), 2, network=link, preload=_MODULES) as federation:
+        with Federation(Path(folder), 2, network=link, num_cold_nodes=2) as federation:
             federation.start_nodes()
             federation.start_run(copy_app(Path(folder, "app")), config)
             federation.wait_for_round(1)

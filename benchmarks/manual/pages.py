@@ -1,4 +1,4 @@
-"""Writes the stored results into the README, the manual and the picture."""
+"""Writes the stored results into the README, the manual and the pictures."""
 
 from __future__ import annotations
 
@@ -8,12 +8,17 @@ from .catalog import BENCHMARKS, load_results
 from .picture import draw_comparison
 from .results import ROOT
 from .summary import SUMMARIES
+from .tradeoff import draw_families
 
 PAGES = (
     ROOT / "README.md",
     *(ROOT / "docs" / f"{name}.md" for name in ("benchmarks", "limits", "simulations")),
 )
-PICTURE = ROOT / "docs" / "comparison.png"
+#: The function that draws each picture. A file has the name of its benchmark.
+PICTURES = {
+    ROOT / "docs" / "comparison.png": draw_comparison,
+    ROOT / "docs" / "tradeoff.png": draw_families,
+}
 _BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
@@ -32,7 +37,8 @@ def fill_blocks(text: str) -> str:
 
 
 def write_pages() -> None:
-    """Regenerate all tables and the picture."""
+    """Regenerate all tables and pictures."""
     for path in PAGES:
         path.write_text(fill_blocks(path.read_text("utf-8")), "utf-8", newline="\n")
-    draw_comparison(load_results("comparison"), PICTURE)
+    for path, draw in PICTURES.items():
+        draw(load_results(path.stem), path)

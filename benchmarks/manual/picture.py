@@ -48,9 +48,9 @@ _OFFSETS = {
 }
 
 
-def compute_digest(results: Results) -> str:
-    """Return a hash of the figures that the picture shows."""
-    figures = [results.select(name) for name in ("quality", "megabytes")]
+def compute_digest(results: Results, *names: str) -> str:
+    """Return a hash of the figures that a picture shows."""
+    figures = [results.select(name) for name in names]
     return hashlib.sha256(repr(figures).encode()).hexdigest()
 
 
@@ -106,4 +106,5 @@ def draw_comparison(results: Results, path: Path) -> None:
         _draw_task(axes, results, task)
     entries = figure.axes[0].get_legend_handles_labels()
     figure.legend(*entries, loc="outside lower center", ncols=4, frameon=False)
-    figure.savefig(path, dpi=110, metadata={DIGEST_KEY: compute_digest(results)})
+    digest = compute_digest(results, "quality", "megabytes")
+    figure.savefig(path, dpi=110, metadata={DIGEST_KEY: digest})

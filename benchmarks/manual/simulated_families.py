@@ -6,11 +6,13 @@ import tempfile
 from dataclasses import replace
 from logging import ERROR
 from pathlib import Path
+from typing import Any
 
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import quiet
+from simulations.experiments.experiment import Experiment
 from simulations.experiments.families import FAMILIES
-from simulations.report.summary import read_summary
+from simulations.report.summary import Summary, read_summary
 from simulations.results import RunFolder
 from simulations.runner.in_process import train_over_loopback
 
@@ -18,13 +20,18 @@ from .policy import Setup
 from .results import TIMES, Benchmark, Figures, Results, format_table
 
 
+def simulate_run(experiment: Experiment, setting: str, **changes: Any) -> Summary:
+    """Train one setting of an experiment on the CPU, with changes to its settings."""
+    (run,) = (run for run in experiment.runs({}, None) if run.setting == setting)
+    with tempfile.TemporaryDirectory() as folder, quiet(ERROR):
+        settings = replace(run.settings, out=folder, device="cpu", **changes)
+        train_over_loopback(run.num_clients, settings)
+        return read_summary(setting, [RunFolder(Path(folder))])
+
+
 def measure(setting: str, uplink: str) -> Figures:
     """Return a run's accuracy and compression ratios."""
-    (run,) = (run for run in FAMILIES.runs({}, None) if run.setting == setting)
-    with tempfile.TemporaryDirectory() as folder, quiet(ERROR):
-        settings = replace(run.settings, uplink=uplink, out=folder, device="cpu")
-        train_over_loopback(run.num_clients, settings)
-        summary = read_summary(setting, [RunFolder(Path(folder))])
+    summary = simulate_run(FAMILIES, setting, uplink=uplink)
     return {
         "accuracy": 100.0 * summary.last_accuracy,
         "uplink_ratio": summary.uplink_ratio,

@@ -12,7 +12,6 @@ from . import (
     deployment,
     fine_tuning,
     fresh_processes,
-    large_deployment,
     large_training,
     precise,
     ram,
@@ -229,51 +228,44 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
     )
 
 
-def _average_seconds(runs: Results, setup: Settings) -> tuple[float, float]:
-    """Return the mean time of the later rounds: compressed, and with plain Flower."""
-    compressed, plain = (
-        large_deployment.list_by_round(
-            runs, "seconds", large_deployment.LATER, {**setup, "compressed": flag}
-        )
-        for flag in (True, False)
-    )
-    return fmean(compressed), fmean(plain)
-
-
 def summarize_round_times(results: Mapping[str, Results]) -> str:
-    """Return a sentence with the best and the worst of the measured round times."""
-    up, _ = deployment.LINKS[0]
-    plain, compressed = results["slow-links"].select("seconds", mbit_up=up)
-    forked = "excluding process starts"  # these clients are forks that have PyTorch
-    cases = [(compressed, plain, f"a CNN on a {up} Mbit/s uplink, {forked}")]
-    for setup in large_deployment.SETUPS:
-        link, _, _ = large_deployment.describe_setup(setup).partition(",")
-        link = link.replace("No limit", "unlimited bandwidth")
-        seconds = _average_seconds(results["large-deployment"], setup)
-        cases.append((*seconds, f"DistilGPT2 with {link}, {forked}"))
-    for name, app in fresh_processes.APPS.items():
-        plain, compressed = results["fresh-processes"].select("seconds", **app)
-        cases.append((compressed, plain, f"a small {name} with unlimited bandwidth"))
-    cases.sort(key=lambda case: case[0] / case[1])
-    best, worst = (
-        f"**{own:.0f} s instead of {other:.0f} s** ({label})"
-        for own, other, label in (cases[0], cases[-1])
+    """Return a paragraph with all round times that include real process starts."""
+    links = []
+    for up, down in deployment.LINKS:
+        plain, own = results["slow-links"].select("seconds", mbit_up=up)
+        links.append(f"**{own:.0f} s instead of {plain:.0f} s** at {up}/{down} Mbit/s")
+    added = results["fresh-processes"].subtract_plain("seconds")
+    deployed_round = _link("deployed round", "slow-links")
+    longer = f"{_format_range(added, '.0f')} s longer"
+    return (
+        f"In single runs with real processes, a CNN's {deployed_round} "
+        f"takes {links[0]} (up/down), and {links[1]}. Small models on unlimited links "
+        f"take {_link(longer, 'a-new-process-for-each-message')} than with plain "
+        "Flower.\n"
     )
-    subject = _link("A deployed round", "slow-links")
-    return f"{subject} takes at best {best}, and at worst {worst}.\n"
+
+
+def _format_cpu_factors(results: Mapping[str, Results]) -> str:
+    return _format_range(training.list_cpu_factors(results["training"]), ".1f")
+
+
+def summarize_cpu_time(results: Mapping[str, Results]) -> str:
+    """Return the README's sentence on the CPU time."""
+    return (
+        f"If clients train only briefly, a run takes **{_format_cpu_factors(results)} "
+        "times** plain Flower's [CPU time](docs/limits.md#costs).\n"
+    )
 
 
 def summarize_costs(results: Mapping[str, Results]) -> str:
     """Return a list of what the defaults cost."""
-    ratios = training.list_ratios(results["training"], "seconds")
-    factors = _format_range([1.0 / ratio for ratio in ratios], ".1f")
     server, client = (
         1.0 / results["large-models"].compute_ratio(f"{end}_ram", model=ram.GPT2)
         for end in ("server", "client")
     )
     cpu_time = _link("CPU time", "accuracy-and-traffic", "")
     return (
-        f"- {cpu_time}: {factors} times that of plain "
+        f"- {cpu_time}: {_format_cpu_factors(results)} times that of plain "
         "Flower, if clients train only briefly.\n"
         f"- {_link('RAM', 'ram-and-cpu-time', '')}: with GPT-2, {server:.0%} of plain "
         f"Flower's on the server, and {client:.0%} on a client.\n"
@@ -302,5 +294,6 @@ SUMMARIES = {
     "highlights": summarize_highlights,
     "typical-saving": summarize_typical_saving,
     "round-times": summarize_round_times,
+    "cpu-time": summarize_cpu_time,
     "costs": summarize_costs,
 }

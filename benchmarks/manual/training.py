@@ -11,6 +11,7 @@ from .results import (
     Benchmark,
     Figures,
     Results,
+    Settings,
     format_mean,
     format_table,
     pair_runs,
@@ -27,10 +28,13 @@ _LONG_TASKS = {
 }
 _TASKS = accuracy.TASKS | _LONG_TASKS
 #: The long tasks are slow, and FedAdagrad's differences vary by 2 points between seeds.
+#: Its seeds below 115 were used for tuning.
 _SEEDS = {
     **dict.fromkeys(("many_clients", "rarely_sampled"), SEEDS[:3]),
-    "fedadagrad": range(SEEDS[0], SEEDS[0] + 40),
+    "fedadagrad": range(115, 140),
 }
+#: The manual gives this task's difference below the table, from more seeds.
+_NOISY_TASK = "fedadagrad"
 _DESCRIPTIONS = {
     "sgd": "",
     "adam": "Adam on the clients",
@@ -41,7 +45,7 @@ _DESCRIPTIONS = {
     "fedavgm_short": "server momentum, 3 of 10 clients, 14 rounds",
     "fedavgm_digits": "server momentum, digits, 14 rounds",
     "fedadam": "Adam on the server",
-    "fedadagrad": "`FedAdagrad()`, 10 of 20 clients; 40 seeds",
+    "fedadagrad": "`FedAdagrad()`, 10 of 20 clients; 25 seeds",
     "fedyogi": "`FedYogi()`, 10 of 20 clients",
     "fedbn": "as `batchnorm`, but each client keeps its BatchNorm layers",
     "segmentation": "Dice score of a U-Net with BatchNorm; Adam, 4 clients, 8 rounds",
@@ -76,36 +80,51 @@ def list_gaps(results: Results) -> list[float]:
     return [fmean(results.subtract_plain("accuracy", task=task)) for task in _TASKS]
 
 
-def list_ratios(results: Results, *figures: str) -> list[float]:
-    """Return each task's figures without compression, over those with it."""
-    return [results.compute_ratio(*figures, task=task) for task in _TASKS]
+def _select_timed_runs(task: str) -> Settings:
+    """Return the settings of the pair of runs whose CPU times are compared.
+
+    Only this pair must come from one machine, so other runs can be renewed alone.
+    """
+    return {"task": task, "seed": _SEEDS.get(task, SEEDS)[0]}
+
+
+def list_cpu_factors(results: Results) -> list[float]:
+    """Return each task's CPU time with compression, over that without."""
+    pairs = map(_select_timed_runs, _TASKS)
+    return [1.0 / results.compute_ratio("seconds", **pair) for pair in pairs]
 
 
 def list_break_even_speeds(results: Results) -> list[float]:
     """Return each task's break-even speed in Mbit/s."""
-    return [results.compute_break_even("seconds", task=task) for task in _TASKS]
+    pairs = map(_select_timed_runs, _TASKS)
+    return [results.compute_break_even("seconds", **pair) for pair in pairs]
 
 
 def tabulate(results: Results) -> str:
     """Return one row per task, and the mean difference."""
     headings = "Task", "What differs", "Plain Flower", "Difference (pp)"
+    gaps = {
+        task: results.subtract_plain("accuracy", task=task)
+        for task in _TASKS
+        if task != _NOISY_TASK
+    }
     rows = [
         (
             *(f"`{task}`", _DESCRIPTIONS[task]),
             f"{results.average('accuracy', task=task, compressed=False):.1f}%",
-            format_mean(results.subtract_plain("accuracy", task=task), "+.2f"),
+            format_mean(gaps[task], "+.2f") if task in gaps else "see below",
             *results.format_ratios(task=task),
-            f"{1.0 / results.compute_ratio('seconds', task=task):.1f}",
+            f"{cpu_factor:.1f}",
         )
-        for task in _TASKS
+        for task, cpu_factor in zip(_TASKS, list_cpu_factors(results), strict=True)
     ]
     ratios = "Uplink ratio", "Downlink ratio", "Total ratio", "Relative CPU time"
-    mean = fmean(list_gaps(results))
+    mean = fmean(map(fmean, gaps.values()))
     table = format_table((*headings, *ratios), rows)
     speed = median(list_break_even_speeds(results))
     return (
-        f"{table}\nThe mean difference is {mean:+.2f} pp. The median [break-even speed]"
-        f"(#when-compression-saves-time) is {speed:.0f} Mbit/s.\n"
+        f"{table}\nThese differences average {mean:+.2f} pp. The median "
+        f"[break-even speed](#when-compression-saves-time) is {speed:.0f} Mbit/s.\n"
     )
 
 

@@ -39,10 +39,10 @@ def test_the_pages_show_the_stored_figures(path: Path) -> None:
     assert pages.fill_blocks(text) == text, ADVICE
 
 
-def test_the_picture_shows_the_stored_figures(tmp_path: Path) -> None:
-    results = load_results("comparison")
-    picture.draw_comparison(results, tmp_path / "new.png")
-    with Image.open(pages.PICTURE) as stored, Image.open(tmp_path / "new.png") as new:
+@pytest.mark.parametrize("path", pages.PICTURES, ids=lambda path: path.name)
+def test_the_pictures_show_the_stored_figures(path: Path, tmp_path: Path) -> None:
+    pages.PICTURES[path](load_results(path.stem), tmp_path / "new.png")
+    with Image.open(path) as stored, Image.open(tmp_path / "new.png") as new:
         assert stored.info[picture.DIGEST_KEY] == new.info[picture.DIGEST_KEY], ADVICE
 
 

@@ -1,4 +1,4 @@
-"""Store this commit's public names, and small runs that later commits must resume.
+"""Store this commit's public names, small runs, and an app for later commits to run.
 
 Run ``python -m tests.releases.store`` on a released commit, and commit the files that
 it replaces in ``tests/releases/stored``.
@@ -19,6 +19,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.strategies import Compressed, Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
+from simulations.main import main as simulate
 from tests.releases.app import NUM_CLIENTS, Model, from_record, to_record
 from tests.releases.names import list_public_names
 
@@ -29,6 +30,8 @@ FINAL_MODEL = "final.npz"
 #: The settings of each run. Top-k leaves large residuals, whose loss would show.
 RUNS = {"defaults": {}, "topk": {"uplink": "topk(fraction=0.1)"}}
 STORED_ROUNDS, NUM_ROUNDS = 2, 4
+#: The archive's folder with an app of ``--write-app``, and the flags of that app.
+APP, APP_FLAGS = "app", "--model logistic --num-rounds 2 --train-samples 300"
 
 
 def draw_model(seed: int) -> Model:
@@ -80,6 +83,7 @@ def main() -> None:
             shutil.copytree(stopped / run, finished / run)
             final, _ = train(finished / run, run, NUM_ROUNDS)
             np.savez(stopped / run / FINAL_MODEL, **final)
+        assert simulate([*APP_FLAGS.split(), "--write-app", str(stopped / APP)]) == 0
         # Server and clients hold the same references, which xz stores only once.
         shutil.make_archive(str(STORED / "runs"), "xztar", stopped)
     lines = (f'"{name}": {json.dumps(x)}' for name, x in list_public_names().items())

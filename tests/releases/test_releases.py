@@ -56,6 +56,7 @@ RELEASES = {
     "3f4beb4": ["message", "legacy"],
     "0cb79b0": ["message", "legacy"],
     "f62a3f5": ["message", "legacy"],
+    "e464188": ["message", "legacy"],
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
@@ -196,6 +197,8 @@ def test_old_and_new_releases_train_together(
         mark_case("0cb79b0", "message", 50_000),
         mark_case("f62a3f5", "legacy", None),
         mark_case("f62a3f5", "message", 50_000),
+        mark_case("e464188", "legacy", None),
+        mark_case("e464188", "message", 50_000),
     ],
     indirect=["old"],
 )
@@ -246,16 +249,7 @@ def test_a_run_resumes_from_the_files_of_a_release(
             caplog.records.remove(record)
 
 
-@pytest.mark.parametrize(
-    "old",
-    [
-        *map(
-            mark_case,
-            ["fdc20b1", "4c0c2ec", "7caf1d5", "3f4beb4", "0cb79b0", "f62a3f5"],
-        )
-    ],
-    indirect=True,
-)
+@pytest.mark.parametrize("old", [*map(mark_case, WITH_KEPT_MODULES)], indirect=True)
 def test_a_strategy_that_a_release_has_pickled_starts(old: OldPeer) -> None:
     strategy = pickle.loads(old.pickle_strategy(FedAvg(), node_timeout=600))
     assert strategy.auto_uplink

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import logging
+import runpy
 import shutil
 import tarfile
+import tomllib
 
 import numpy as np
 import pytest
+from flwr.app import Context, RecordDict
 
+from fl_lowrank.tools.testing import LoopbackGrid
 from tests.releases import names, store
 from tests.releases.app import NUM_CLIENTS, distance
 
@@ -93,6 +97,23 @@ def test_without_its_clients_state_the_run_warns_and_ends_elsewhere(tmp_path, ca
     )
     assert with_state < 0.5 * without_state
     assert any(record.levelno == logging.WARNING for record in caplog.records)
+
+
+def test_an_app_that_the_release_has_written_trains(tmp_path):
+    unpack("defaults", tmp_path)
+    folder = tmp_path / store.APP
+    project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))
+    config = project["tool"]["flwr"]["app"]["config"] | {"out": str(tmp_path)}
+    server, client = (
+        runpy.run_path(str(folder / f"simulation_{side}.py"))["app"]
+        for side in ("server", "client")
+    )
+    grid = LoopbackGrid(client, 2, run_config=config)
+    server(grid, Context(1, 0, {}, RecordDict(), config))
+    lines = (tmp_path / "rounds.jsonl").read_text("utf-8").splitlines()
+    first, _, last = map(json.loads, lines)
+    assert last["num_replies"] == 2
+    assert last["loss"] < first["loss"]
 
 
 def test_the_stored_files_are_small():

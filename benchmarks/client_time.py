@@ -29,8 +29,8 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.tools.testing import LoopbackGrid
 from simulations import client_app, server_app
-from simulations.connecting import report_partition
 from simulations.experiments import SHAKESPEARE
+from simulations.messages.connecting import report_partition
 
 #: Maximum fraction of a client's time that compression may take.
 TARGET = 0.15

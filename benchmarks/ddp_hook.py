@@ -36,8 +36,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from fl_lowrank.research.ddp_comm_hooks import CompressionState, compression_hook
 from simulations.data import load_dataset
+from simulations.local.training import SGD, evaluate
 from simulations.models import build_model
-from simulations.training import SGD, evaluate
 
 NUM_PROCESSES = 2
 #: Uncompressed warm-up steps: the minimum that PyTorch's hook allows.

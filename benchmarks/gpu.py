@@ -31,11 +31,11 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from simulations.devices import NO_GPU, describe_device, set_visible_gpus
 from simulations.errors import SimulationError
+from simulations.local.devices import NO_GPU, describe_device, set_visible_gpus
 from simulations.models import build_model
-from simulations.results import RunFolder
 from simulations.runner.gpus import place_clients
+from simulations.storage.results import RunFolder
 
 ROOT = Path(__file__).parents[1]
 #: The client's codec, the numerics and coders that it builds on, and random numbers.

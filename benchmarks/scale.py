@@ -34,9 +34,9 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from simulations.results import RunFolder
 from simulations.runner.flower import SERVER_PROCESS
 from simulations.runner.parallel import process_context
+from simulations.storage.results import RunFolder
 
 #: Flags of ``python -m simulations``. ``identity`` has the protocol but no compressor.
 VARIANTS = {

@@ -25,15 +25,15 @@ from fl_lowrank.parsing.rules import resolve_auto
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
 
-from . import options
 from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
 from .data.custom import FORMS, LOADING_ADVICE
-from .devices import DEVICES
 from .errors import SimulationError
+from .local.devices import DEVICES
+from .local.training import OPTIMIZERS, PRECISIONS
 from .models import MODELS
-from .sources import find_file
-from .task import TaskSettings
-from .training import OPTIMIZERS, PRECISIONS
+from .settings import options
+from .settings.sources import find_file
+from .settings.task import TaskSettings
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 #: The keys that may name the user's own file or module.

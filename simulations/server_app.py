@@ -18,9 +18,7 @@ from fl_lowrank.strategies.nodes.waiting import unwrap_grid
 from fl_lowrank.tools.testing import TimedGrid
 
 from . import require_packages
-from .client_failures import FailFastGrid
 from .config import Settings
-from .connecting import wait_for_clients
 from .data import (
     LOCAL,
     TEXTS,
@@ -32,14 +30,16 @@ from .data.partition import HELD_OUT_FRACTION, count_held_out
 from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
 from .errors import SimulationError
-from .preflight import check_task, decide_task
-from .results import RunFolder, existing_checkpoint
-from .rounds import RoundRecorder, StoredProgress
-from .server_data import hash_server_data, load_server_data, with_original_form
-from .sources import is_source
-from .strategy import build_strategy
-from .task_messages import TaskGrid
-from .task_spec import TaskSpec
+from .messages.client_failures import FailFastGrid
+from .messages.connecting import wait_for_clients
+from .messages.task_messages import TaskGrid
+from .messages.task_spec import TaskSpec
+from .server.preflight import check_task, decide_task
+from .server.rounds import RoundRecorder, StoredProgress
+from .server.server_data import hash_server_data, load_server_data, with_original_form
+from .server.strategy import build_strategy
+from .settings.sources import is_source
+from .storage.results import RunFolder, existing_checkpoint
 
 require_packages()
 app = ServerApp()

@@ -12,8 +12,8 @@ from flwr.clientapp import ClientApp
 from torch import Tensor
 
 from fl_lowrank.flower.internals import Mod
+from simulations.local.training import SGD, train_locally
 from simulations.models import build_model
-from simulations.training import SGD, train_locally
 
 _SHAPE, _NUM_CLASSES, _BATCH_SIZE, LR = (1, 28, 28), 10, 32, 0.01
 

@@ -13,8 +13,8 @@ from fl_lowrank.errors import quiet
 from simulations.experiments.experiment import Experiment
 from simulations.experiments.families import FAMILIES
 from simulations.report.summary import Summary, read_summary
-from simulations.results import RunFolder
 from simulations.runner.in_process import train_over_loopback
+from simulations.storage.results import RunFolder
 
 from .policy import Setup
 from .results import TIMES, Benchmark, Figures, Results, format_table

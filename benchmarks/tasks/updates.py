@@ -58,8 +58,8 @@ def local_update(
     """
     # Imported here, because the synthetic tensors do not need the simulations'
     # packages.
+    from simulations.local.training import SGD, train_locally
     from simulations.models import build_model
-    from simulations.training import SGD, train_locally
 
     model = build_model(name, data.sample_shape, data.num_classes, seed)
     before = {key: value.clone() for key, value in model.state_dict().items()}

@@ -57,6 +57,18 @@ _MOVED_INSIDE = {
     )
     for name in names.split()
 }
+_MOVED_INSIDE |= {
+    f"simulations.{name}": f"simulations.{folder}.{name}"
+    for folder, names in {
+        "local": "client_data devices seeding training",
+        "messages": "client_failures connecting device_reports task_messages task_spec",
+        "runner": "command speeds",
+        "server": "array_sizes preflight rounds server_data strategy trial",
+        "settings": "options sources task",
+        "storage": "results",
+    }.items()
+    for name in names.split()
+}
 #: Modules that offer old names in addition to the current ones.
 WITH_OLD_NAMES = {
     name: f"compat.{name}" for name in ("allocate", "consensus", "envelope")

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable
 
 from ..errors import choose
-from ..sources import is_source
+from ..settings.sources import is_source
 from .cifar import load_cifar
 from .custom import CONVERTED, CustomDataset, Role, load_custom_dataset
 from .dataset import Dataset

@@ -6,10 +6,10 @@ import torch
 from torch import Tensor
 
 from ..data import Dataset, load_dataset
-from ..devices import DEVICES
 from ..errors import SimulationError
+from ..local.devices import DEVICES
+from ..local.training import evaluate, select_device
 from ..models import build_model
-from ..training import evaluate, select_device
 from .client_models import ClientModels
 from .graphs import read_graph
 from .rates import learning_rate

@@ -13,7 +13,7 @@ from fl_lowrank.research.consensus import Flows, rounding_residual
 from fl_lowrank.research.consensus.choco import rows_as_tensors
 from fl_lowrank.wire.payloads import TensorLayout
 
-from ..training import autocast_to, channels_last
+from ..local.training import autocast_to, channels_last
 
 _RECOMPUTE_SAMPLES = 1024
 _RECOMPUTE_BATCH_SIZE = 256

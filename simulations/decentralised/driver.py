@@ -13,7 +13,7 @@ from fl_lowrank.errors import InputError
 
 from ..data import Dataset
 from ..errors import SimulationError
-from ..results import Round, RunFolder
+from ..storage.results import Round, RunFolder
 from .building import ClientSamples, build_clients
 from .graphs import read_graph
 from .mixing import Mixer

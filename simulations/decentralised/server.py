@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import Result
 from fl_lowrank.flower.internals import log
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint
 
-from ..results import RunFolder, existing_checkpoint
+from ..storage.results import RunFolder, existing_checkpoint
 from .driver import LocalTraining, format_evaluation
 from .settings import DecentralisedSettings
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from fl_lowrank.defaults import AUTO
 
-from ..command import check_overrides
 from ..config import SOURCE_KEYS, Settings, default_run_config
-from ..results import folder_name, uplink_label
-from ..sources import make_absolute
+from ..runner.command import check_overrides
+from ..settings.sources import make_absolute
+from ..storage.results import folder_name, uplink_label
 
 
 @dataclass(frozen=True)

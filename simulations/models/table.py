@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from ..errors import SimulationError, choose
-from ..sources import is_source
+from ..settings.sources import is_source
 from .custom import build_custom_model
 from .residual import Residual
 from .sequential import Convolution, Sequential

@@ -11,7 +11,7 @@ from typing import Any
 
 from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 
-from ..results import RunFolder
+from ..storage.results import RunFolder
 from .measured import Figures, Measured
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
 from .training import reset_if_incomplete

@@ -12,10 +12,10 @@ from rich.console import Console
 
 from fl_lowrank.parsing import command as typed
 
-from ..command import run_command
 from ..errors import SimulationError
-from ..results import folder_name
+from ..runner.command import run_command
 from ..runner.gpus import use_usable_gpus
+from ..storage.results import folder_name
 from .measured import Measured
 from .studies import STUDIES
 from .study import Settings

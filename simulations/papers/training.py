@@ -13,7 +13,7 @@ from fl_lowrank.errors import quiet
 from ..config import Settings, default_run_config
 from ..report.figures import write_figure
 from ..report.summary import read_summaries
-from ..results import RunFolder, folder_name
+from ..storage.results import RunFolder, folder_name
 from .measured import Figures
 
 #: Subfolder of the results folder that holds the files of the runs.

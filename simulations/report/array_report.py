@@ -8,8 +8,8 @@ from collections import Counter
 from rich.table import Table
 from rich.text import Text
 
-from ..array_sizes import merge_groups
 from ..errors import SimulationError
+from ..server.array_sizes import merge_groups
 from .summary import Summary
 
 _FLOAT32_BYTES = 4

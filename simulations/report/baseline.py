@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ..results import DURATION_SETTINGS, RunFolder, changed_settings
+from ..storage.results import DURATION_SETTINGS, RunFolder, changed_settings
 from .summary import Summary, read_summary
 
 NAME = "plain Flower"

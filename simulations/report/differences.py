@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ..results import DURATION_SETTINGS, changed_settings, stored_settings
+from ..storage.results import DURATION_SETTINGS, changed_settings, stored_settings
 from .baseline import COMPRESSION_SETTINGS
 from .summary import IDENTITY, Summary
 

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ..results import DURATION_SETTINGS, changed_settings, stored_settings
+from ..storage.results import DURATION_SETTINGS, changed_settings, stored_settings
 from .summary import Summary
 
 #: Settings that define the task. Runs that differ in one are not comparable.

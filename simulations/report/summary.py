@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fl_lowrank.defaults import AUTO
 
 from ..data import TEXTS
-from ..results import Round, RunFolder, read_names, uplink_label
+from ..storage.results import Round, RunFolder, read_names, uplink_label
 
 _ALONE = "."  # the folder holds a single run, which is named after its uplink
 #: The reported accuracy is the mean of up to this many final evaluations.

@@ -16,7 +16,7 @@ from fl_lowrank.compare.drawing import (
 )
 
 from ..experiments.tradeoff import PRESETS, SIZES
-from ..results import folder_name
+from ..storage.results import folder_name
 from .differences import find_baseline, subtract_baseline
 from .summary import METRIC_NAMES, Summary, choose_metrics
 

@@ -25,18 +25,18 @@ from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find
 from fl_lowrank.parsing.values import parse_path
 
-from ..command import FREE, add_folder_flags, output_folder
 from ..config import Settings, find_key
 from ..data import LOCAL, NATURAL, load_unconverted
 from ..data.partition import count_usable_owners
 from ..errors import SimulationError, match_name
 from ..experiments import EXPERIMENTS, Experiment, Run
 from ..main import COMMANDS, PAPERS
-from ..options import add_flags, given_flags
-from ..results import RunFolder, predates_auto
-from ..sources import is_source
-from ..strategy import build_strategy
+from ..server.strategy import build_strategy
+from ..settings.options import add_flags, given_flags
+from ..settings.sources import is_source
+from ..storage.results import RunFolder, predates_auto
 from .cluster import check_cluster
+from .command import FREE, add_folder_flags, output_folder
 from .exporting import Export
 from .gpus import Placement, check_share, place_clients
 from .local import count_cores

@@ -11,7 +11,7 @@ from fl_lowrank.runtime.files import STATE_FOLDER_VARIABLE
 
 from ..data.dataset import DATA_VARIABLE
 from ..errors import SimulationError
-from ..sources import START_FOLDER_VARIABLE
+from ..settings.sources import START_FOLDER_VARIABLE
 
 #: Without this setting, Ray hides the GPU from clients that reserve no share of it.
 SHOW_GPUS = {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}

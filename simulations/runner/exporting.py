@@ -14,7 +14,7 @@ from ..data import LOCAL
 from ..data.dataset import DATA_VARIABLE, data_folder
 from ..errors import SimulationError
 from ..experiments import Run
-from ..sources import START_FOLDER_VARIABLE, find_file, is_npz, is_source
+from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_npz, is_source
 from .app_folder import write_app
 from .cluster import SHOW_GPUS
 from .gpus import gpu_share

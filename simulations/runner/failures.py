@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from ..client_failures import ClientError
-from ..devices import OUT_OF_MEMORY
 from ..errors import SimulationError, strip_colours
-from ..results import RunFolder
+from ..local.devices import OUT_OF_MEMORY
+from ..messages.client_failures import ClientError
+from ..storage.results import RunFolder
 
 LOG_NAME = "log.txt"
 #: Ray's message when its startup times out. The limit cannot be configured.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ..errors import SimulationError
 from ..experiments import Run
-from ..results import RunFolder
+from ..storage.results import RunFolder
 from .app_folder import write_app
 from .failures import (
     LOG_NAME,

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from fl_lowrank.runtime.system import redirect_output
 
 from ..config import Settings
-from ..devices import set_visible_gpus
 from ..errors import SimulationError
 from ..experiments import Run
-from ..results import RunFolder
+from ..local.devices import set_visible_gpus
+from ..storage.results import RunFolder
 from .failures import LOG_NAME, raise_recorded_error
 from .gpus import Placement
 from .parallel import process_context
@@ -96,7 +96,7 @@ def train_over_loopback(num_clients: int, settings: Settings) -> None:
     from fl_lowrank.tools.testing import LoopbackGrid, TimedGrid
 
     from .. import client_app, server_app
-    from ..speeds import training_seconds
+    from .speeds import training_seconds
 
     config = settings.to_run_config()
     if settings.client_speed:

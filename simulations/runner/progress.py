@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from ..results import Round, RunFolder
+from ..storage.results import Round, RunFolder
 
 OnRound = Callable[[Round], None]
 

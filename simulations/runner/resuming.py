@@ -9,11 +9,11 @@ from typing import Any, TypeVar
 
 from fl_lowrank.defaults import AUTO
 
-from ..command import check_unused
 from ..config import Settings
 from ..errors import SimulationError
-from ..results import FORM, RunFolder, changed_settings, stored_settings
-from ..sources import is_source
+from ..settings.sources import is_source
+from ..storage.results import FORM, RunFolder, changed_settings, stored_settings
+from .command import check_unused
 
 AnyRun = TypeVar("AnyRun")
 

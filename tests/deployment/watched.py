@@ -18,7 +18,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 from simulations.client_app import evaluate_locally, local_gradient, train
-from simulations.connecting import report_partition
+from simulations.messages.connecting import report_partition
 
 
 class WatchedMod(CompressionMod):

@@ -12,9 +12,9 @@ import pytest
 from PIL import Image
 from sklearn.datasets import load_digits, load_wine
 
-from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.in_process import train_over_loopback
+from simulations.storage.results import RunFolder
 from tests.support import simulation_runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "own-data.md").read_text("utf-8")

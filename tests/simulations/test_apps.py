@@ -22,10 +22,10 @@ from simulations.config import Settings, default_run_config
 from simulations.data import partition_dataset
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
-from simulations.results import Round, RunFolder
 from simulations.runner.in_process import train_over_loopback
+from simulations.runner.speeds import training_seconds
 from simulations.server_app import run_federated
-from simulations.speeds import training_seconds
+from simulations.storage.results import Round, RunFolder
 
 NUM_CLIENTS = 4
 SMALL = {

@@ -14,8 +14,8 @@ from simulations.config import Settings, default_run_config
 from simulations.report.baseline import baseline_of
 from simulations.report.notes import notes
 from simulations.report.summary import Summary, read_summary
-from simulations.results import RunFolder
 from simulations.server_app import run_federated
+from simulations.storage.results import RunFolder
 
 
 @pytest.fixture(scope="module")

@@ -12,12 +12,12 @@ import torch
 
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
 from simulations import client_app, server_app
-from simulations.client_failures import ClientError
 from simulations.config import Settings
+from simulations.messages.client_failures import ClientError
 from simulations.report.notes import notes
 from simulations.report.summary import read_summaries
-from simulations.results import RunFolder
 from simulations.runner.in_process import train_over_loopback
+from simulations.storage.results import RunFolder
 from tests.support.simulation_runs import ONE_WORKER, REPOSITORY, run
 
 IMPORTANCE = "md_weighted_greedy(fraction=0.15, steps=2)"
@@ -136,7 +136,7 @@ BREAK = """
 import itertools, os, sys
 
 def watch(event, arguments, done=[]):
-    if event == "import" and arguments[0].endswith("simulations.training") and not done:
+    if event == "import" and arguments[0].endswith("simulations.local.training") and not done:
         import torch
 
         done.append(True)

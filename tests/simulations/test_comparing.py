@@ -16,9 +16,9 @@ from simulations.errors import SimulationError
 from simulations.experiments import EXPERIMENTS
 from simulations.report.main import write_report
 from simulations.report.summary import read_summaries
-from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.gpus import gpu_share
+from simulations.storage.results import RunFolder
 from tests.support.simulation_runs import run
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from simulations.config import PROJECT_FOLDER, Settings, default_run_config
 from simulations.errors import SimulationError
-from simulations.strategy import MOMENTS, STRATEGIES
+from simulations.server.strategy import MOMENTS, STRATEGIES
 
 
 def test_pyproject_has_the_declared_keys_and_defaults() -> None:

@@ -9,10 +9,10 @@ import pytest
 
 from fl_lowrank.strategies.nodes.simulated import NUM_REPRESENTATIVES
 from fl_lowrank.tools.testing import LoopbackGrid
-from simulations import connecting
 from simulations.client_app import app
-from simulations.connecting import wait_for_clients
 from simulations.errors import SimulationError
+from simulations.messages import connecting
+from simulations.messages.connecting import wait_for_clients
 
 
 class GrowingGrid(LoopbackGrid):

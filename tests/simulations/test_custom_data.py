@@ -15,7 +15,7 @@ from simulations.data import hash_dataset, load_dataset, partition_dataset
 from simulations.data.custom import load_custom_dataset, share_datasets
 from simulations.errors import SimulationError
 from simulations.runner.arguments import read_arguments
-from simulations.sources import find_file, share_start_folder
+from simulations.settings.sources import find_file, share_start_folder
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (60, 3, 6, 8), dtype=np.uint8)
 SCALED = PIXELS.astype(np.float32) / 255

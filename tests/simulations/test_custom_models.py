@@ -15,15 +15,20 @@ from simulations.config import Settings
 from simulations.data import hash_dataset, load_dataset
 from simulations.data.custom import load_custom_dataset
 from simulations.errors import SimulationError
+from simulations.local.training import (
+    OPTIMIZERS,
+    evaluate,
+    loss_gradient,
+    train_locally,
+)
 from simulations.models import build_model
 from simulations.models.state import load_state
-from simulations.preflight import check_task
 from simulations.report.notes import notes
 from simulations.report.summary import read_summaries
-from simulations.results import RunFolder
 from simulations.runner.in_process import train_over_loopback
 from simulations.runner.main import main
-from simulations.training import OPTIMIZERS, evaluate, loss_gradient, train_locally
+from simulations.server.preflight import check_task
+from simulations.storage.results import RunFolder
 
 IMPORTANCE = "md_weighted_greedy(fraction=0.3, limit=1.0, steps=2) >> natural()"
 

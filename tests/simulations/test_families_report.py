@@ -11,8 +11,8 @@ from rich.console import Console
 from simulations.report import figures
 from simulations.report.main import write_report
 from simulations.report.summary import Summary
-from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
+from simulations.storage.results import RunFolder
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from flwr.app import Message
 from fl_lowrank.tools.testing import LoopbackGrid
 from simulations import client_app
 from simulations.config import Settings
-from simulations.results import Round, RunFolder
+from simulations.messages.task_spec import TaskSpec
 from simulations.server_app import run_federated
-from simulations.task_spec import TaskSpec
+from simulations.storage.results import Round, RunFolder
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import torch
 
-from simulations.results import RunFolder
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
+from simulations.storage.results import RunFolder
 from tests.support.installed_wheel import create_environment
 from tests.support.simulation_runs import ONE_WORKER, REPOSITORY
 

@@ -14,7 +14,7 @@ from rich.console import Console
 from simulations.config import default_run_config
 from simulations.experiments import EXPERIMENTS
 from simulations.report.main import write_report
-from simulations.results import RunFolder, folder_name, write_names
+from simulations.storage.results import RunFolder, folder_name, write_names
 
 PLAIN = "identity()"
 

@@ -15,9 +15,9 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.client_app import app as client_app
 from simulations.config import Settings, default_run_config
 from simulations.errors import SimulationError
-from simulations.results import Round, RunFolder
 from simulations.runner.resuming import RequestedRun, incomplete
 from simulations.server_app import run_federated
+from simulations.storage.results import Round, RunFolder
 
 SMALL = {"train-samples": 100, "local-epochs": 1, "model": "logistic", "num-rounds": 4}
 

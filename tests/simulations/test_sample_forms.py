@@ -13,21 +13,21 @@ from sklearn.metrics import balanced_accuracy_score
 from torch import nn
 from torch.nn import functional
 
-from simulations import rounds
 from simulations.config import Settings
 from simulations.data.custom import samples
 from simulations.data.custom.load import load_custom_dataset
 from simulations.errors import SimulationError
-from simulations.preflight import check_task, decide_task
-from simulations.results import (
+from simulations.local.training import evaluate, loss_gradient
+from simulations.runner.in_process import train_over_loopback
+from simulations.runner.resuming import with_stored_form
+from simulations.server import rounds
+from simulations.server.preflight import check_task, decide_task
+from simulations.storage.results import (
     RunFolder,
     changed_settings,
     stored_settings,
     write_names,
 )
-from simulations.runner.in_process import train_over_loopback
-from simulations.runner.resuming import with_stored_form
-from simulations.training import evaluate, loss_gradient
 
 Y = (torch.arange(40) % 4 == 0).long()
 X = torch.rand(40, 5, 6, generator=torch.Generator().manual_seed(0)) + Y[:, None, None]

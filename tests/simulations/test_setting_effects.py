@@ -17,9 +17,9 @@ from simulations.data import DATASETS, load_dataset
 from simulations.decentralised import driver
 from simulations.decentralised.settings import DecentralisedSettings
 from simulations.errors import SimulationError
-from simulations.results import RunFolder
 from simulations.runner.in_process import train_over_loopback
-from simulations.task import TaskSettings
+from simulations.settings.task import TaskSettings
+from simulations.storage.results import RunFolder
 
 pytestmark = pytest.mark.filterwarnings("ignore:Classes.*NOT be used")
 

@@ -11,8 +11,8 @@ from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
 from simulations.client_app import app as client_app
 from simulations.config import Settings
 from simulations.experiments import EXPERIMENTS
-from simulations.results import RunFolder
 from simulations.server_app import run_federated
+from simulations.storage.results import RunFolder
 
 #: Not the first round of a server, because a failed registration is repeated by the
 #: wall clock.

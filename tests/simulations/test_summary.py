@@ -13,7 +13,7 @@ from simulations.errors import SimulationError
 from simulations.report.figures import running_mean
 from simulations.report.main import main, write_report
 from simulations.report.summary import NUM_LAST, read_summaries
-from simulations.results import RunFolder
+from simulations.storage.results import RunFolder
 
 
 def _write_run(

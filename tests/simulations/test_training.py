@@ -8,9 +8,9 @@ from torch.nn import functional
 
 from simulations.config import Settings
 from simulations.data import load_dataset
+from simulations.local.training import SGD, evaluate, loss_gradient, train_locally
 from simulations.models import build_model
 from simulations.runner.in_process import train_over_loopback
-from simulations.training import SGD, evaluate, loss_gradient, train_locally
 
 
 def test_steps_equal_those_of_torch() -> None:

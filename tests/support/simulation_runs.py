@@ -17,10 +17,10 @@ import psutil
 
 from simulations.decentralised.arguments import parse_run_arguments
 from simulations.decentralised.driver import LocalTraining
-from simulations.results import Round, RunFolder
 from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
+from simulations.storage.results import Round, RunFolder
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: Ray starts one worker instead of one per core; each spends seconds on imports.

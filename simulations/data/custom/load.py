@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from ...errors import SimulationError
-from ...sources import (
+from ...settings.sources import (
     explain_errors,
     find_file,
     is_npz,

@@ -14,8 +14,8 @@ from rich.table import Table
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
 
-from ...command import run_command
-from ...options import add_flags
+from ...runner.command import run_command
+from ...settings.options import add_flags
 from .claims import judge
 from .figures import write_figure
 from .measuring import COMPRESSIONS, FamilyRow, exchanges, measure

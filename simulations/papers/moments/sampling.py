@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from ...data import TEXTS, Dataset, load_dataset
 from ...data.plays import text_dataset
+from ...local.training import adamw, train_locally
 from ...models import MODELS, build_model
-from ...options import Options, option
-from ...training import adamw, train_locally
+from ...settings.options import Options, option
 
 Tensors = dict[str, Tensor]
 

@@ -12,7 +12,7 @@ from fl_lowrank.defaults import PRESETS
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
 from simulations.config import Settings
-from simulations.strategy import build_strategy
+from simulations.server.strategy import build_strategy
 from tests.generated.app import App, ArraySpec
 from tests.generated.front_ends import run_app
 from tests.support.small_runs import app_of, record_of, train

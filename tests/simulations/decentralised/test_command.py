@@ -15,7 +15,7 @@ from simulations.decentralised.main import main
 from simulations.decentralised.settings import DecentralisedSettings
 from simulations.errors import SimulationError
 from simulations.report.summary import read_summaries
-from simulations.results import RunFolder
+from simulations.storage.results import RunFolder
 
 _SMALL = ("--model", "logistic", "--epochs", "1", "--train-samples", "200")
 

@@ -16,9 +16,9 @@ from simulations.config import Settings, default_run_config
 from simulations.decentralised.driver import LocalTraining
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
-from simulations.results import Round, RunFolder
 from simulations.runner.superlink import LocalSuperLink
 from simulations.server_app import run_federated
+from simulations.storage.results import Round, RunFolder
 from tests.support.simulation_runs import (
     ROUNDED,
     decentralised_in_process,

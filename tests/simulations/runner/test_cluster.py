@@ -17,12 +17,12 @@ import pytest
 from fl_lowrank.clients.storage.base import VARIABLE
 from fl_lowrank.clients.storage.default import LARGE_BYTES
 from simulations.errors import SimulationError
-from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.cluster import check_cluster
 from simulations.runner.local import command, free_port
 from simulations.runner.local_ray import THIS_MACHINE_ONLY
 from simulations.runner.processes import MARK, stop_marked_processes
+from simulations.storage.results import RunFolder
 from tests.support.simulation_runs import run
 
 pytestmark = pytest.mark.timeout(1200)

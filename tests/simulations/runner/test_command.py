@@ -15,10 +15,10 @@ from simulations.data import load_dataset
 from simulations.data.dataset import DATA_VARIABLE
 from simulations.errors import SimulationError
 from simulations.experiments import EXPERIMENTS, Run
-from simulations.results import RunFolder
 from simulations.runner.arguments import read_arguments
 from simulations.runner.main import main
-from simulations.strategy import build_strategy
+from simulations.server.strategy import build_strategy
+from simulations.storage.results import RunFolder
 from tests.support.simulation_runs import Started, run
 
 SMALL = (

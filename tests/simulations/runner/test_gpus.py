@@ -13,16 +13,17 @@ import pytest
 import torch
 from rich.console import Console
 
-from simulations import client_app, devices, training
+from simulations import client_app
 from simulations.errors import SimulationError
+from simulations.local import devices, training
 from simulations.main import main
-from simulations.results import RunFolder
 from simulations.runner import gpus
 from simulations.runner import main as runner
 from simulations.runner.arguments import read_arguments
 from simulations.runner.failures import raise_recorded_error
 from simulations.runner.gpus import Machine, place_clients
 from simulations.runner.in_process import list_slots, train_over_loopback
+from simulations.storage.results import RunFolder
 
 GB = 1024**3
 OLD_DRIVER = (
@@ -326,7 +327,7 @@ WATCH = """
 import os, pathlib, sys
 
 def watch(event, arguments):
-    if event == "import" and arguments[0] == "fl_lowrank.simulations.training":
+    if event == "import" and arguments[0] == "fl_lowrank.simulations.local.training":
         seen = pathlib.Path(__file__).with_name(f"{os.getpid()}.gpus")
         seen.write_text(os.environ["CUDA_VISIBLE_DEVICES"])
 

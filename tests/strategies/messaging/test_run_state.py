@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LOST, Fault, LoopbackGrid, ScriptedFaults
-from simulations.array_sizes import array_sizes
+from simulations.server.array_sizes import array_sizes
 from tests.support.small_runs import (
     NUM_NODES,
     app_of,

@@ -4,12 +4,12 @@ import pytest
 import torch
 
 from simulations.data.plays import plays
+from simulations.local.training import train_locally
 from simulations.models import build_model
 from simulations.papers.moments.main import main
 from simulations.papers.moments.measuring import adam_step, error
 from simulations.papers.moments.methods import METHODS, CountSketch, fit
 from simulations.papers.moments.sampling import LEARNING_RATE, TextTraining
-from simulations.training import train_locally
 
 
 def _tensors() -> dict[str, torch.Tensor]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 
-from .data import DATASETS
-from .models import MODELS
+from ..data import DATASETS
+from ..models import MODELS
 from .options import Options, option
 
 

@@ -15,10 +15,10 @@ from torch.nn import functional
 
 from fl_lowrank.flower.internals import log
 
+from ..errors import SimulationError, choose
+from ..models import is_builtin
+from ..models.outputs import compute_logits, get_device
 from .devices import NO_GPU, find_cuda_problem, is_memory_error
-from .errors import SimulationError, choose
-from .models import is_builtin
-from .models.outputs import compute_logits, get_device
 from .seeding import seed_generators
 
 _EVALUATION_BATCH_SIZE = 256

@@ -19,7 +19,7 @@ from fl_lowrank.strategies.nodes.simulated import (
 )
 from fl_lowrank.strategies.nodes.waiting import send_and_receive
 
-from .errors import SimulationError
+from ..errors import SimulationError
 
 _POLL_SECONDS = 1.0
 _KEYS = ("partition-id", "num-partitions")

@@ -13,12 +13,12 @@ import torch
 from flwr.app import ConfigRecord
 from torch import nn
 
-from .config import Settings
-from .data import Dataset
-from .data.custom import FORMS, Classes, CustomDataset, name_dtype
-from .errors import SimulationError
-from .models import build_model
-from .models.outputs import mark_probabilities
+from ..config import Settings
+from ..data import Dataset
+from ..data.custom import FORMS, Classes, CustomDataset, name_dtype
+from ..errors import SimulationError
+from ..models import build_model
+from ..models.outputs import mark_probabilities
 
 
 @dataclass(frozen=True)

@@ -14,9 +14,9 @@ from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.research.moments.settings import COMPACT
 from fl_lowrank.strategies import Compressed, DiLoCo, FedBuff, Moments
 
+from ..config import Settings
+from ..messages.device_reports import read_devices
 from .array_sizes import array_sizes
-from .config import Settings
-from .device_reports import read_devices
 
 
 @dataclass(frozen=True)

@@ -30,8 +30,8 @@ import fl_lowrank
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.runtime.system import retry_while_in_use
 
-from .data.custom import CONVERTED
-from .errors import SimulationError
+from ..data.custom import CONVERTED
+from ..errors import SimulationError
 
 _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
 

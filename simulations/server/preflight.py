@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 
 from fl_lowrank.defaults import AUTO
 
-from .config import Settings
-from .data import Dataset
-from .data.custom import CONVERTED, UNCHANGED, CustomDataset
-from .errors import SimulationError
+from ..config import Settings
+from ..data import Dataset
+from ..data.custom import CONVERTED, UNCHANGED, CustomDataset
+from ..errors import SimulationError
+from ..messages.task_spec import TaskSpec
+from ..settings.sources import is_source
 from .server_data import load_server_data
-from .sources import is_source
-from .task_spec import TaskSpec
 from .trial import ResourceError, Trial, try_form
 
 

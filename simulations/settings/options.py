@@ -16,7 +16,7 @@ from fl_lowrank.errors import CompressionError
 from fl_lowrank.parsing import values
 from fl_lowrank.parsing.characters import unquoted
 
-from .errors import SimulationError, match_name
+from ..errors import SimulationError, match_name
 from .sources import is_source
 
 _OUT = "out"

@@ -13,12 +13,12 @@ from fl_lowrank.strategies import Ledger
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint, read_progress
 from fl_lowrank.tools.testing import TimedGrid
 
-from .config import Settings
-from .data import TEXTS
-from .models.state import load_state
-from .results import Round, RunFolder
+from ..config import Settings
+from ..data import TEXTS
+from ..local.training import compute_scores, select_server_device
+from ..models.state import load_state
+from ..storage.results import Round, RunFolder
 from .strategy import Annealed
-from .training import compute_scores, select_server_device
 
 
 @dataclass(frozen=True)

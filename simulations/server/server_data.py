@@ -11,11 +11,11 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint
 from fl_lowrank.strategies.checkpoint.progress import TrainingProgress
 
-from .config import Settings
-from .data import LOCAL, Dataset, hash_dataset, load_unconverted
-from .data.custom import CONVERTED, CustomDataset, Role
-from .results import FORM, RunFolder, stored_settings
-from .sources import is_source
+from ..config import Settings
+from ..data import LOCAL, Dataset, hash_dataset, load_unconverted
+from ..data.custom import CONVERTED, CustomDataset, Role
+from ..settings.sources import is_source
+from ..storage.results import FORM, RunFolder, stored_settings
 
 
 def load_server_data(settings: Settings) -> Dataset:

@@ -6,8 +6,8 @@ import math
 
 from fl_lowrank.rng import stream
 
-from .config import Settings
-from .data import partition_dataset
+from ..config import Settings
+from ..data import partition_dataset
 
 #: Width, in standard deviations, of the central 90% of a normal distribution.
 _DEVIATIONS = 3.29

@@ -13,9 +13,9 @@ from fl_lowrank.flower.internals import ClientAppCallable, is_deployed, log
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 
-from .config import Settings
-from .data import load_unconverted
-from .data.custom import CONVERTED
+from ..config import Settings
+from ..data import load_unconverted
+from ..data.custom import CONVERTED
 from .task_spec import TaskSpec
 
 _SPEC_KEY = "task-spec"

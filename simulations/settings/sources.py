@@ -18,8 +18,8 @@ from sysconfig import get_path
 from types import ModuleType
 from typing import Any
 
-from .errors import SimulationError
-from .seeding import seed_generators
+from ..errors import SimulationError
+from ..local.seeding import seed_generators
 
 #: Tells Flower's processes in which folder the user has started the command.
 START_FOLDER_VARIABLE = "FL_LOWRANK_START_FOLDER"
@@ -99,7 +99,7 @@ def explain_errors(setting: str, source: str) -> Iterator[None]:
 def describe_error(error: BaseException) -> str:
     """Describe an exception in one line, with the last place in the user's files."""
     libraries = [get_path(name) for name in ("stdlib", "purelib", "platlib")]
-    libraries.append(os.path.dirname(__file__))
+    libraries.append(str(Path(__file__).parents[1]))
     text = f"{type(error).__name__}: {' '.join(str(error).split()).rstrip('.')}"
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         path = Path(frame.filename)

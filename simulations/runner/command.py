@@ -15,7 +15,7 @@ from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.runtime.system import STOP_SIGNALS, escape_unencodable_output
 
-from .errors import SimulationError
+from ..errors import SimulationError
 
 #: Settings that may be overridden for all rows of a table, and are never compared.
 FREE = ("num-rounds", "evaluate-every", "seed")

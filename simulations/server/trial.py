@@ -11,15 +11,15 @@ from flwr.app import ArrayRecord
 from torch import Tensor, nn
 from torch.nn import functional
 
-from .config import Settings
-from .data import Dataset
-from .devices import is_device_error, is_memory_error
-from .errors import SimulationError
-from .models.outputs import call_model, has_one_output, returns_probability, to_logits
-from .seeding import seed_generators
-from .sources import describe_error, explain_errors
-from .task_spec import TaskSpec
-from .training import select_server_device
+from ..config import Settings
+from ..data import Dataset
+from ..errors import SimulationError
+from ..local.devices import is_device_error, is_memory_error
+from ..local.seeding import seed_generators
+from ..local.training import select_server_device
+from ..messages.task_spec import TaskSpec
+from ..models.outputs import call_model, has_one_output, returns_probability, to_logits
+from ..settings.sources import describe_error, explain_errors
 
 #: BatchNorm's error for one sample with a 1 x 1 feature map, as in a ResNet on digits.
 _SINGLE_VALUE = "Expected more than 1 value per channel"

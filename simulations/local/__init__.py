@@ -1,0 +1,1 @@
+"""Local training: a client's samples, its device, and the training loop."""

@@ -1,0 +1,1 @@
+"""What the server and the clients tell each other besides the model."""

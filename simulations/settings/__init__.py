@@ -1,0 +1,1 @@
+"""How settings are declared, and how they name the user's own files."""

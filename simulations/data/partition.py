@@ -2,8 +2,7 @@
 
 Client sizes are proportional to rank ** -size_skew (Zipf), in random order, and at
 least `MIN_PARTITION_SIZE`. The Dirichlet partition fills clients of these sizes. The
-pathological partition chooses its own sizes, so each client keeps only its power-law
-fraction of the samples it was assigned, and the rest is unused.
+pathological partition divides each class among its clients in proportion to them.
 
 The natural partition follows the dataset: each client has the samples of one owner.
 """
@@ -14,6 +13,7 @@ import functools
 import hashlib
 import os
 import tempfile
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 Indices = NDArray[np.int64]
 MIN_PARTITION_SIZE = 10
-#: Fraction of a client's samples that is held out for its evaluation.
+#: Default fraction of a client's samples that is held out for its evaluation.
 HELD_OUT_FRACTION = 0.1
 #: Names the folder of `share_partitions`.
 _FOLDER_VARIABLE = "FL_LOWRANK_PARTITIONS"
@@ -80,11 +80,39 @@ def _pathological(how: Partitioning, sizes: Indices) -> Partitioner:
     )
 
 
+def _dirichlet_by_class(how: Partitioning, sizes: Indices) -> Partitioner:
+    from flwr_datasets.partitioner import DirichletPartitioner
+
+    return DirichletPartitioner(
+        num_partitions=len(sizes),
+        partition_by="label",
+        alpha=how.alpha,
+        min_partition_size=MIN_PARTITION_SIZE,
+        self_balancing=True,
+        seed=how.seed,
+    )
+
+
+def _shards(how: Partitioning, sizes: Indices) -> Partitioner:
+    from flwr_datasets.partitioner import ShardPartitioner
+
+    return ShardPartitioner(
+        num_partitions=len(sizes),
+        partition_by="label",
+        num_shards_per_partition=how.classes_per_client,
+        seed=how.seed,
+    )
+
+
 PARTITIONS: dict[str, Callable[[Partitioning, Indices], Partitioner]] = {
     "iid": _iid,
     "dirichlet": _dirichlet,
     "pathological": _pathological,
+    "dirichlet-by-class": _dirichlet_by_class,
+    "shards": _shards,
 }
+#: The partitioners that choose the clients' sizes themselves, and ignore `size_skew`.
+WITH_OWN_SIZES = ("dirichlet-by-class", "shards")
 #: The partition with one client per owner in the dataset.
 NATURAL = "natural"
 #: No partitioning: each node of a deployment has a training set of its own.
@@ -143,13 +171,15 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
     sizes = power_law_sizes(len(labels), num_clients, how.size_skew, rng)
     # Partitioners split a dataset in its stored order, so shuffle it first.
     order = rng.permutation(len(labels))
-    parts = _apply(make(how, sizes), labels[order], order)
-    if how.scheme == "pathological":
-        shares = sizes / sizes.max()
-        parts = [
-            part[: max(int(len(part) * share), MIN_PARTITION_SIZE)]
-            for part, share in zip(parts, shares, strict=True)
-        ]
+    try:
+        parts = _apply(make(how, sizes), labels[order], order)
+    except (ValueError, ArithmeticError) as error:
+        if how.scheme != "dirichlet":
+            raise SimulationError(_explain_failure(how, num_clients, error)) from error
+        # With a tiny alpha, all classes that are left may have probability zero.
+        parts = _draw_dirichlet(labels, sizes, how.alpha, rng)
+    if how.scheme == "pathological" and how.size_skew:
+        parts = _divide_classes(parts, labels, sizes, rng)
     smallest = min(len(part) for part in parts)
     if smallest < MIN_PARTITION_SIZE:
         raise SimulationError(
@@ -159,9 +189,60 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
     return tuple(parts)
 
 
-def count_held_out(num_samples: int) -> int:
+def _explain_failure(how: Partitioning, num_clients: int, error: Exception) -> str:
+    if how.scheme == "dirichlet-by-class":
+        return (
+            f"partition {how.scheme!r}: with alpha {how.alpha:g}, no draw gave each of "
+            f"{num_clients} clients {MIN_PARTITION_SIZE} samples: use fewer clients, a "
+            "larger alpha, or --partition dirichlet."
+        )
+    return (
+        f"partition {how.scheme!r}: flwr-datasets failed ({error}): use fewer clients, "
+        "or lower classes-per-client."
+    )
+
+
+def _draw_dirichlet(
+    labels: Indices, sizes: Indices, alpha: float, rng: np.random.Generator
+) -> list[Indices]:
+    """Fill clients like `InnerDirichletPartitioner`, but from log-probabilities.
+
+    Unlike the probabilities, their logarithms do not underflow for a tiny alpha.
+    """
+    classes = range(labels.max() + 1)
+    pools = [list(rng.permutation(np.flatnonzero(labels == c))) for c in classes]
+    shape = len(sizes), len(pools)
+    # Gamma(alpha) is distributed like Gamma(alpha + 1) * Uniform ** (1 / alpha).
+    logs = np.log(rng.gamma(alpha + 1, size=shape)) - rng.exponential(1 / alpha, shape)
+    parts: list[list[int]] = [[] for _ in sizes]
+    for size in range(sizes.max()):
+        for client in rng.permutation(np.flatnonzero(sizes > size)):
+            label = np.argmax(logs[client] + rng.gumbel(size=len(pools)))
+            parts[client].append(pools[label].pop())
+            if not pools[label]:
+                logs[:, label] = -np.inf
+    return [rng.permutation(part) for part in parts]
+
+
+def _divide_classes(
+    parts: list[Indices], labels: Indices, sizes: Indices, rng: np.random.Generator
+) -> list[Indices]:
+    """Divide each class among the clients that have it, in proportion to `sizes`."""
+    pieces = [[part[:MIN_PARTITION_SIZE]] for part in parts]
+    rest = np.concatenate([part[MIN_PARTITION_SIZE:] for part in parts])
+    classes = [set(labels[part]) for part in parts]
+    for label in np.unique(labels[rest]):
+        clients = [i for i, own in enumerate(classes) if label in own]
+        pool = rest[labels[rest] == label]
+        ends = np.cumsum(sizes[clients]) * len(pool) // sizes[clients].sum()
+        for client, piece in zip(clients, np.split(pool, ends[:-1]), strict=True):
+            pieces[client].append(piece)
+    return [rng.permutation(np.concatenate(own)) for own in pieces]
+
+
+def count_held_out(num_samples: int, fraction: float = HELD_OUT_FRACTION) -> int:
     """Return how many of a client's samples it never trains on."""
-    return max(1, int(num_samples * HELD_OUT_FRACTION))
+    return max(1, int(num_samples * fraction)) if fraction else 0
 
 
 def count_usable_owners(owners: Tensor) -> int:
@@ -221,11 +302,10 @@ def _apply(
     from datasets import Dataset as Table
 
     partitioner.dataset = Table.from_dict({"label": labels, "index": indices})
-    try:
+    # Partitioners warn of repeated draws and unused classes, which we report ourselves.
+    with warnings.catch_warnings(action="ignore"):
         # [:] reads a column at once; datasets 4 would otherwise read row by row.
         return [
             np.asarray(partitioner.load_partition(i)[:]["index"], dtype=np.int64)
             for i in range(partitioner.num_partitions)
         ]
-    except (ValueError, FloatingPointError) as error:
-        raise SimulationError(f"partition: flwr-datasets failed: {error}") from error

@@ -136,7 +136,7 @@ BREAK = """
 import itertools, os, sys
 
 def watch(event, arguments, done=[]):
-    if event == "import" and arguments[0].endswith("simulations.local.training") and not done:
+    if event == "import" and arguments[0].endswith(".local.training") and not done:
         import torch
 
         done.append(True)

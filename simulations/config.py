@@ -27,7 +27,9 @@ from fl_lowrank.schedules import Cosine
 
 from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
 from .data.custom import FORMS, LOADING_ADVICE
+from .data.partition import HELD_OUT_FRACTION
 from .errors import SimulationError
+from .local.augmentation import AUGMENTATIONS
 from .local.devices import DEVICES
 from .local.training import OPTIMIZERS, PRECISIONS
 from .models import MODELS
@@ -38,6 +40,13 @@ from .settings.task import TaskSettings
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 #: The keys that may name the user's own file or module.
 SOURCE_KEYS = ("dataset", "model")
+#: The keys that apps and result folders of release 0.16 lack, with its behavior.
+ADDED_KEYS = {
+    "held-out": 0.1,
+    "weight-decay": 0.0,
+    "augment": "none",
+    "proximal-mu": 0.01,
+}
 #: No number in the run config may exceed this, unless its option sets another limit.
 option = functools.partial(options.option, most=1e9)
 
@@ -114,7 +123,7 @@ class Settings(TaskSettings):
     )
     alpha: float = option(
         0.5,
-        "Concentration of the Dirichlet partition; smaller values make the labels "
+        "Concentration of the Dirichlet partitions; smaller values make the labels "
         "more non-IID.",
         least=1e-3,
     )
@@ -126,7 +135,14 @@ class Settings(TaskSettings):
         most=3,
     )
     classes_per_client: int = option(
-        2, "Number of classes per client in the pathological partition.", least=1
+        2, "Classes per client with pathological, and shards with shards.", least=1
+    )
+    held_out: float = option(
+        HELD_OUT_FRACTION,
+        "Share of its samples that a client keeps for its evaluation. With 0, clients "
+        "train on everything, and none evaluates.",
+        least=0,
+        most=0.9,
     )
     num_rounds: int = option(40, "Number of rounds.", least=1)
     fraction_train: float = option(
@@ -159,6 +175,12 @@ class Settings(TaskSettings):
         most=1,
     )
     momentum: float = option(0.0, "Momentum of the clients' sgd.", least=0, most=1)
+    weight_decay: float = option(0.0, "Weight decay of the clients' sgd.", least=0)
+    augment: str = option(
+        "none",
+        "Random crops of training images after padding by an eighth, and flips.",
+        choices=AUGMENTATIONS,
+    )
     precision: str = option(
         "float32",
         "Dtype of matrix multiplications in local training (mixed precision); "
@@ -218,7 +240,10 @@ class Settings(TaskSettings):
     strategy: str = option(
         "fedavg",
         "The server's strategy.",
-        choices=("fedavg", "fedavgm", "diloco", "fedadam", "fedbuff"),
+        choices=("fedavg", "fedavgm", "diloco", "fedadam", "fedbuff", "fedprox"),
+    )
+    proximal_mu: float = option(
+        0.01, "Weight of fedprox's proximal term; other strategies ignore it.", least=0
     )
     concurrency: int = option(
         10,
@@ -328,8 +353,8 @@ class Settings(TaskSettings):
 
     @classmethod
     def from_run_config(cls, run_config: Mapping[str, Any]) -> Settings:
-        """Read Flower's ``context.run_config``, which must have exactly all keys."""
-        given = {find_key(key): value for key, value in run_config.items()}
+        """Read Flower's ``context.run_config``, which may lack only `ADDED_KEYS`."""
+        given = ADDED_KEYS | {find_key(key): value for key, value in run_config.items()}
         missing = sorted(cls.declared().keys() - given.keys())
         if missing:
             raise SimulationError(f"run config: missing keys {missing}.")

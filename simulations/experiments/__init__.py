@@ -15,12 +15,15 @@ from .fashion import (
 )
 from .shakespeare import SHAKESPEARE
 from .tradeoff import TRADEOFF
+from .whole_runs import CIFAR, NIID_BENCH
 
 EXPERIMENTS = {
     "digits": DIGITS,
     "digits-compare": DIGITS_COMPARE,
     "families": FAMILIES,
     "tradeoff": TRADEOFF,
+    "niid-bench": NIID_BENCH,
+    "cifar": CIFAR,
     "fashion": FASHION,
     "fashion-methods": FASHION_METHODS,
     "fashion-downlink": FASHION_DOWNLINK,

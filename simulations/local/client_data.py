@@ -45,7 +45,7 @@ def load_samples(
             raise
         log(ERROR, "This node's dataset %s: %s", problem, error)
     else:
-        count = count_held_out(len(indices))
+        count = count_held_out(len(indices), settings.held_out)
         chosen = torch.from_numpy(indices[:count] if held_out else indices[count:])
         # Copied for each message, so that only the clients that train hold a copy.
         x = data.to_form(data.train_x[chosen], spec.form)
@@ -86,7 +86,7 @@ def _load_partition(
         parts = partition_dataset(settings.partitioning, place.num_partitions)
         return load_unconverted(name, settings.train_samples), parts[place.partition]
     data = load_unconverted(name, settings.train_samples, Role.SITE)
-    if len(data.train_y) < 2:
+    if settings.held_out and len(data.train_y) < 2:
         raise SimulationError(
             "expected at least two samples, since one is held out, found one."
         )

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from logging import WARNING
 from typing import Any, NamedTuple, Protocol
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -18,6 +19,7 @@ from fl_lowrank.flower.internals import log
 from ..errors import SimulationError, choose
 from ..models import is_builtin
 from ..models.outputs import compute_logits, get_device
+from .augmentation import augment_batch
 from .devices import NO_GPU, find_cuda_problem, is_memory_error
 from .seeding import seed_generators
 
@@ -69,13 +71,20 @@ class Optimizer(Protocol):
 
 
 class SGD:
-    """SGD with momentum, without torch.optim, whose import takes seconds."""
+    """`torch.optim.SGD`, without the seconds that its first use spends on imports."""
 
-    def __init__(self, model: nn.Module, lr: float, momentum: float = 0.0) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        lr: float,
+        momentum: float = 0.0,
+        weight_decay: float = 0.0,
+    ) -> None:
         self._parameters = list(model.parameters())
         self._velocities: list[Tensor] = []
         self._lr = lr
         self._momentum = momentum
+        self._weight_decay = weight_decay
 
     def zero_grad(self) -> None:
         """See `Optimizer`."""
@@ -89,7 +98,10 @@ class SGD:
             self._velocities = [torch.zeros_like(p) for p in self._parameters]
         for p, v in zip(self._parameters, self._velocities, strict=True):
             if p.grad is not None:  # frozen and unused parameters have none
-                p.sub_(v.mul_(self._momentum).add_(p.grad), alpha=self._lr)
+                v.mul_(self._momentum).add_(p.grad)
+                if self._weight_decay:
+                    v.add_(p, alpha=self._weight_decay)
+                p.sub_(v, alpha=self._lr)
 
 
 def adamw(model: nn.Module, lr: float) -> torch.optim.AdamW:
@@ -100,9 +112,10 @@ def adamw(model: nn.Module, lr: float) -> torch.optim.AdamW:
     return torch.optim.AdamW(model.parameters(), lr=lr, fused=True)
 
 
-OPTIMIZERS: Mapping[str, Callable[[nn.Module, float, float], Optimizer]] = {
+#: Each takes the arguments of `SGD`.
+OPTIMIZERS: Mapping[str, Callable[..., Optimizer]] = {
     "sgd": SGD,
-    "adamw": lambda model, lr, momentum: adamw(model, lr),
+    "adamw": lambda model, lr, momentum, weight_decay=0.0: adamw(model, lr),
 }
 
 
@@ -117,24 +130,32 @@ def train_locally(
     epochs: int = 1,
     steps: int = 0,
     precision: str = "float32",
+    augment: str = "none",
+    proximal_mu: float = 0.0,
 ) -> float:
     """Train a model in place with cross-entropy, and return the mean loss.
 
-    Batches and dropout depend only on the seed. A nonzero `steps` overrides `epochs`.
-    `precision` is the dtype of matrix multiplications; parameters, sums and optimizer
-    steps are always float32. Only one batch at a time moves to the model's device.
+    Batches, augmentation and dropout depend only on the seed. A nonzero `steps`
+    overrides `epochs`. `precision` is the dtype of matrix multiplications; parameters,
+    sums and optimizer steps are always float32. Only one batch at a time moves to the
+    model's device. FedProx's term, `proximal_mu` / 2 times the squared distance from
+    the given model, enters the gradients but not the returned loss.
     """
     x = channels_last(model, x)
     model.train()
     device, parameters = get_device(model), list(model.parameters())
-    losses = []
+    anchors = {
+        p: p.detach().clone() for p in parameters if proximal_mu and p.requires_grad
+    }
+    losses, rng = [], np.random.default_rng(seed)
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
     with seed_generators(seed):
         for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
             batch = chosen.to(y.device)
+            samples = augment_batch(x[batch].to(device), augment, rng)
             try:
                 with autocast_to(precision, device):
-                    logits = compute_logits(model, x[batch])
+                    logits = compute_logits(model, samples)
                     loss = functional.cross_entropy(logits, y[batch].to(device))
             except Exception as error:
                 is_leftover = len(batch) == 1 and min(batch_size, len(y)) > 1
@@ -144,6 +165,9 @@ def train_locally(
             optimizer.zero_grad()
             loss.backward()
             _densify_gradients(parameters)
+            for p, anchor in anchors.items():
+                pull = (p.detach() - anchor).mul_(proximal_mu)
+                p.grad = pull if p.grad is None else p.grad.add_(pull)
             optimizer.step()
             losses.append(loss.detach())
     if is_builtin(model):

@@ -9,6 +9,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.serverapp import Grid
 
+from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, is_deployed, log
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
@@ -69,16 +70,22 @@ class TaskGrid(ForwardingGrid):  # type: ignore[misc]  # the stubs omit it
         return reply
 
 
-def receive_spec_mod(
-    message: Message, context: Context, call_next: ClientAppCallable
-) -> Message:
-    """Keep a message's spec in the context, which is all that `initial_arrays` gets."""
-    if _SPEC_KEY in message.content.config_records:
-        context.state[_SPEC_KEY] = message.content[_SPEC_KEY]
-    try:
-        return call_next(message, context)
-    finally:
-        context.state.pop(_SPEC_KEY, None)
+class TaskMod(CompressionMod):
+    """`CompressionMod` that gives `initial_arrays` and the gradient function the spec.
+
+    A mod that follows `CompressionMod` would run too late for both. With a mod before
+    it, each array of a reply would need its own HTTP request.
+    """
+
+    def _handle_request(
+        self, message: Message, context: Context, call_next: ClientAppCallable
+    ) -> Message:
+        if _SPEC_KEY in message.content.config_records:
+            context.state[_SPEC_KEY] = message.content[_SPEC_KEY]
+        try:
+            return super()._handle_request(message, context, call_next)
+        finally:
+            context.state.pop(_SPEC_KEY, None)
 
 
 def read_spec(settings: Settings, context: Context) -> TaskSpec:

@@ -10,6 +10,7 @@ from torch import nn
 from ..errors import SimulationError, choose
 from ..settings.sources import is_source
 from .custom import build_custom_model
+from .lenet import LeNet
 from .residual import Residual
 from .sequential import Convolution, Sequential
 from .transformer import Transformer
@@ -37,6 +38,7 @@ MODELS: dict[str, Architecture] = {
     "mlp": Sequential((), (128,)),
     "digits-cnn": Sequential(_DIGITS_CONVOLUTIONS, (96,)),
     "digits-cnn-bn": Sequential(_DIGITS_CONVOLUTIONS, (96,), batch_norm=True),
+    "lenet": LeNet(),
     "cnn": Sequential(
         (Convolution(32, 5, pool=True), Convolution(64, 5, pool=True)), (452,)
     ),

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedProx
 
 from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.research.moments.settings import COMPACT
@@ -58,6 +58,7 @@ class AnnealedBuffer(FedBuff):
 
 STRATEGIES = {
     "fedavg": Inner(FedAvg),
+    "fedprox": Inner(FedProx),
     "fedavgm": Inner(FedAvgM, "server_learning_rate", {"server_momentum": 0.9}),
     "diloco": Inner(DiLoCo, "server_learning_rate"),
     "fedadam": Inner(FedAdam, "eta", {"beta_1": 0.9, "beta_2": 0.99, "tau": 1e-3}),
@@ -131,7 +132,7 @@ def build_strategy(settings: Settings) -> Annealed:
     With uplink `none`, the wrapper only counts bytes.
     """
     options: dict[str, Any] = {
-        "fraction_evaluate": settings.fraction_evaluate,
+        "fraction_evaluate": settings.fraction_evaluate if settings.held_out else 0.0,
         "min_evaluate_nodes": 1,
         "min_available_nodes": 1,
     }
@@ -141,6 +142,8 @@ def build_strategy(settings: Settings) -> Annealed:
     else:
         options |= {"fraction_train": settings.fraction_train, "min_train_nodes": 1}
     options |= known.constants
+    if known.make is FedProx:
+        options["proximal_mu"] = settings.proximal_mu
     if known.lr_name is not None:
         options[known.lr_name] = settings.server_lr
     # FedBuff without an uplink compressor runs as in plain Flower, with no checkpoint.

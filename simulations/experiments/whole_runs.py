@@ -1,0 +1,58 @@
+"""Runs to convergence on all samples: NIID-Bench's protocol, and one for CIFAR-10.
+
+References
+----------
+Q. Li, Y. Diao, Q. Chen, B. He, "Federated Learning on Non-IID Data Silos: An
+Experimental Study", 2021, arXiv 2102.02079.
+"""
+
+from __future__ import annotations
+
+from .experiment import Experiment
+
+_COMMON = {
+    "model": "lenet",
+    "partition": "dirichlet-by-class",
+    "alpha": 0.5,
+    "held-out": 0.0,
+    "momentum": 0.9,
+}
+_ROWS = {
+    "uncompressed": {"uplink": "identity()"},
+    "default": {},
+    "compact": {"preset": "compact"},
+}
+
+NIID_BENCH = Experiment(
+    description="NIID-Bench on Fashion-MNIST (90 CPU minutes per row)",
+    num_clients=10,
+    common=_COMMON
+    | {
+        "dataset": "fashion-mnist",
+        "num-rounds": 50,
+        "local-epochs": 10,
+        "batch-size": 64,
+        "lr": 0.01,
+        "weight-decay": 1e-5,
+    },
+    settings=_ROWS,
+)
+
+CIFAR = Experiment(
+    description="CIFAR-10, 10 of 100 clients (15 CPU minutes per row)",
+    num_clients=100,
+    common=_COMMON
+    | {
+        "dataset": "cifar10",
+        "augment": "crop-flip",
+        "fraction-train": 0.1,
+        "num-rounds": 300,
+        "evaluate-every": 10,
+        "local-epochs": 1,
+        "batch-size": 50,
+        "lr": 0.03,
+        "lr-end-factor": 0.01,
+        "weight-decay": 5e-4,
+    },
+    settings=_ROWS,
+)

@@ -57,7 +57,7 @@ flowers: $(FLOWERS)
 check: $(READY)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy
+	$(BIN)/python -m tests.check_types
 	$(MAKE) docs
 
 # The manual and the API reference as one site. A broken internal link or anchor fails

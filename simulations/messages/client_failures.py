@@ -64,7 +64,7 @@ def label_exceptions_mod(
         return call_next(message, context)
 
 
-class FailFastGrid(ForwardingGrid):  # type: ignore[misc]  # the stubs omit it
+class FailFastGrid(ForwardingGrid):
     """Raises `ClientError` for a client's exception, before a strategy sees the reply.
 
     The round is not aggregated, so the checkpoint holds the last complete round.

@@ -29,7 +29,7 @@ _OTHER_DATA = (
 )
 
 
-class TaskGrid(ForwardingGrid):  # type: ignore[misc]  # the stubs omit it
+class TaskGrid(ForwardingGrid):
     """Adds a `TaskSpec` to each message, and warns of the first node with other data.
 
     A strategy could not add the spec to a registration, at which a client may already

@@ -159,6 +159,7 @@ class ServerFeedbackState:
             "fid": self.run_id.hex(),
             "epoch": self.generation,
             "start": self.start,
+            "seq": self._seq,  # which seeds the compressors
             "members": {
                 c: [m.applied, m.num_examples, m.round] for c, m in self.clients.items()
             },
@@ -184,6 +185,7 @@ class ServerFeedbackState:
             TypicalNumExamples.from_state_dict(plain["examples"]),
             plain["weighted"],
             trials=TrialTracker.from_state_dict(plain["trials"]),
+            _seq=plain["seq"],
             **more,
         )
 

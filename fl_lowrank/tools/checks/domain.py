@@ -10,7 +10,15 @@ from ...compressors import decoders
 from ...errors import CompressionError, InputError
 from ...types import Compressor, Shape
 from ...wire import payloads
-from .examples import NAMES, examples, fresh, gaussian, require, rng_for
+from .examples import (
+    NAMES,
+    examples,
+    fresh,
+    gaussian,
+    report_exceptions,
+    require,
+    rng_for,
+)
 
 
 def check_zero_maps_to_zero(
@@ -41,8 +49,9 @@ def check_handles_scalar_empty_and_one(
         # Without entries all examples are equal.
         names = NAMES if math.prod(small) else NAMES[:1]
         for name, x in examples(small, dtype, device, names).items():
-            payload, _ = compressor.encode(x, fresh(compressor, x), rng_for(name))
-            y = decoders.decode(decoders.unpack(payloads.pack(payload)))
+            with report_exceptions(compressor, small, dtype):
+                payload, _ = compressor.encode(x, fresh(compressor, x), rng_for(name))
+                y = decoders.decode(decoders.unpack(payloads.pack(payload)))
             if y.shape != x.shape or not bool(torch.isfinite(y).all()):
                 require(False, compressor, x, f"{name}: decodes to {y}")
 

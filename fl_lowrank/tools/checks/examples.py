@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 
 import torch
@@ -124,6 +125,10 @@ def rounding(x: Tensor) -> float:
     return 8.0 * info.eps * float(unit.norm()) + smallest * math.sqrt(x.numel())
 
 
+class ContractError(AssertionError):
+    """A failed check, as opposed to an ``assert`` in the compressor's own code."""
+
+
 def require(
     condition: bool, compressor: Compressor, x: Tensor | Shape, message: str
 ) -> None:
@@ -135,7 +140,22 @@ def require(
             else f"shape {x}"
         )
         msg = f"{compressor}, {what}: {message}"
-        raise AssertionError(msg)
+        raise ContractError(msg)
+
+
+@contextmanager
+def report_exceptions(
+    compressor: Compressor, shape: Shape, dtype: torch.dtype
+) -> Iterator[None]:
+    """Turn a compressor's exception into a failure that names the input."""
+    try:
+        yield
+    except ContractError:
+        raise
+    except Exception as error:
+        raised = f"{type(error).__name__}: {' '.join(str(error).split())}"
+        msg = f"{compressor}, {dtype} tensor of shape {shape}: raises {raised}"
+        raise ContractError(msg) from error
 
 
 def fresh(compressor: Compressor, x: Tensor) -> State:

@@ -10,7 +10,7 @@ import torch
 from ...compressors.plugins import register_parts
 from ...types import Compressor, Shape
 from . import additive, domain, form, sizes, state, statistics
-from .examples import DTYPES, SHAPES
+from .examples import DTYPES, SHAPES, ContractError, report_exceptions
 from .guarantees import FEW_ENTRIES
 
 Law = Callable[[Compressor, Shape, torch.dtype, torch.device | str], None]
@@ -86,8 +86,9 @@ def check_law(
     failures = []
     for shape, dtype in grid(law, shapes, dtypes):
         try:
-            law(compressor, shape, dtype, device)
-        except AssertionError as error:
+            with report_exceptions(compressor, shape, dtype):
+                law(compressor, shape, dtype, device)
+        except ContractError as error:
             failures.append(f"{law.__name__}: {error}")
     return failures
 
@@ -116,7 +117,8 @@ def check_all(
     Raises
     ------
     AssertionError
-        If any check fails, with one line for each check, shape and dtype.
+        If any check fails or the compressor raises an exception, with one line for each
+        check, shape and dtype.
     """
     skipped = set(except_laws)
     shapes, dtypes = list(shapes), list(dtypes)

@@ -350,3 +350,22 @@ def test_rotated_quantizers_are_held_to_their_rate(name: str) -> None:
 def test_kind_without_a_decoder_is_reported() -> None:
     with pytest.raises(WireError, match="unknown payload kind 900"):
         checks.check_zero_maps_to_zero(Halves(), (3,))
+
+
+@pytest.mark.parametrize("error", [IndexError, AssertionError])
+def test_an_exception_is_one_more_failure(error, monkeypatch) -> None:
+    encode = F16.encode
+
+    def encode_some(self, x, state, rng):
+        if x.shape in ((3, 0), (5,)):
+            raise error("no luck")
+        return encode(self, x, state, rng)
+
+    monkeypatch.setattr(F16, "encode", encode_some)
+    with pytest.raises(AssertionError, match="breaks its contract") as raised:
+        checks.check_all(F16(), [(2, 2), (5,)], [torch.float32])
+    for shape in (3, 0), (5,):
+        line = (
+            f"torch.float32 tensor of shape {shape}: raises {error.__name__}: no luck"
+        )
+        assert line in str(raised.value)

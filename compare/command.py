@@ -13,7 +13,7 @@ from typing import Any
 
 from fl_lowrank.defaults import PRESETS
 from fl_lowrank.errors import CompressionError, SettingError
-from fl_lowrank.parsing.command import normalize_flags, parse_float, parse_int
+from fl_lowrank.parsing.command import Parser, normalize_flags, parse_float, parse_int
 from fl_lowrank.runtime.system import STOP_SIGNALS
 
 from .configs import read_config
@@ -48,7 +48,7 @@ def _parse_direction(text: str) -> tuple[str, str]:
 
 
 def _create_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = Parser(
         prog="fl-lowrank compare",
         usage="%(prog)s [options] [app] [-- arguments of the script]",
         description="Run an unchanged Flower app with and without compression, and "

@@ -58,8 +58,8 @@ def _shape(text: str) -> tuple[int, ...]:
     return shape
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+def _parser() -> command.Parser:
+    parser = command.Parser(
         prog="fl-lowrank",
         usage="%(prog)s compare [options] [app]\n"
         "       %(prog)s simulate [options] [experiment]\n"
@@ -153,6 +153,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments and arguments[0] == "simulate":
         return _simulate(arguments[1:])
     parser = _parser()
+    first = arguments[0] if arguments else ""
+    if first.isalpha() and not os.path.exists(first):
+        parser.reject_name("command or file", first, ("compare", "simulate"))
     options = parser.parse_args(command.normalize_flags(arguments))
     wants_model_report = _wants_model_report(parser, options)
     _announce_pytorch()

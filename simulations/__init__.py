@@ -6,8 +6,19 @@ import os
 import sys
 from importlib import import_module
 from importlib.util import find_spec
+from typing import TYPE_CHECKING
 
 from fl_lowrank.runtime.extras import format_install_command
+from fl_lowrank.runtime.lazy_names import import_on_use
+
+if TYPE_CHECKING:
+    from .storage.trained_model import load_model
+else:
+    __getattr__ = import_on_use(
+        __name__, {"load_model": ".storage.trained_model:load_model"}
+    )
+
+__all__ = ["load_model"]
 
 if __name__ == "simulations":  # the folder's name in a clone means the same package
     sys.modules[__name__] = import_module("fl_lowrank.simulations")

@@ -29,7 +29,7 @@ from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
 from .data.custom import FORMS, LOADING_ADVICE
 from .data.partition import HELD_OUT_FRACTION
 from .errors import SimulationError
-from .local.augmentation import AUGMENTATIONS
+from .local.augmentation import AUGMENT_HELP, AUGMENTATIONS
 from .local.devices import DEVICES
 from .local.training import OPTIMIZERS, PRECISIONS
 from .models import MODELS
@@ -39,7 +39,7 @@ from .settings.task import TaskSettings
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 #: The keys that may name the user's own file or module.
-SOURCE_KEYS = ("dataset", "model")
+SOURCE_KEYS = ("dataset", "model", "strategy")
 #: The keys that apps and result folders of release 0.16 lack, with its behavior.
 ADDED_KEYS = {
     "held-out": 0.1,
@@ -166,7 +166,9 @@ class Settings(TaskSettings):
         least=0,
     )
     optimizer: str = option("sgd", "The clients' optimizer.", choices=OPTIMIZERS)
-    lr: float = option(0.1, "The clients' learning rate.", least=1e-12)
+    lr: float = option(
+        0.1, "The clients' learning rate; 0.001 by default for adamw.", least=1e-12
+    )
     lr_end_factor: float = option(
         1.0,
         "Final learning rate as a fraction of the initial one, reached by cosine "
@@ -176,11 +178,7 @@ class Settings(TaskSettings):
     )
     momentum: float = option(0.0, "Momentum of the clients' sgd.", least=0, most=1)
     weight_decay: float = option(0.0, "Weight decay of the clients' sgd.", least=0)
-    augment: str = option(
-        "none",
-        "Random crops of training images after padding by an eighth, and flips.",
-        choices=AUGMENTATIONS,
-    )
+    augment: str = option("none", AUGMENT_HELP, choices=AUGMENTATIONS)
     precision: str = option(
         "float32",
         "Dtype of matrix multiplications in local training (mixed precision); "
@@ -239,8 +237,9 @@ class Settings(TaskSettings):
     )
     strategy: str = option(
         "fedavg",
-        "The server's strategy.",
-        choices=("fedavg", "fedavgm", "diloco", "fedadam", "fedbuff", "fedprox"),
+        "The server's strategy. Name another as file.py:Class or module:Class.",
+        choices=("fedavg", "fedprox", "fedavgm", "diloco", "fedadam", "fedbuff"),
+        allows_source=True,
     )
     proximal_mu: float = option(
         0.01, "Weight of fedprox's proximal term; other strategies ignore it.", least=0
@@ -255,7 +254,9 @@ class Settings(TaskSettings):
         5, "Number of updates that fedbuff aggregates into one model version.", least=1
     )
     server_lr: float = option(
-        1.0, "The server's learning rate; fedavg ignores it.", least=1e-12
+        1.0,
+        "Learning rate of fedavgm, diloco and fedbuff; 0.1 by default for fedadam.",
+        least=1e-12,
     )
     decentralised: str = option(
         "",

@@ -6,7 +6,6 @@ import logging
 import random
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from flwr.app import ArrayRecord, Context
 from flwr.serverapp import Grid, ServerApp
@@ -21,12 +20,7 @@ from . import require_packages
 from .config import Settings
 from .data import (
     LOCAL,
-    TEXTS,
-    Dataset,
-    partition_dataset,
 )
-from .data import partition_statistics as statistics_of
-from .data.partition import HELD_OUT_FRACTION, count_held_out
 from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
 from .errors import SimulationError
@@ -34,12 +28,19 @@ from .messages.client_failures import FailFastGrid
 from .messages.connecting import wait_for_clients
 from .messages.task_messages import TaskGrid
 from .messages.task_spec import TaskSpec
+from .server.partition_log import describe_data
 from .server.preflight import check_task, decide_task
 from .server.rounds import RoundRecorder, StoredProgress
 from .server.server_data import hash_server_data, load_server_data, with_original_form
 from .server.strategy import build_strategy
 from .settings.sources import is_source
-from .storage.results import RunFolder, existing_checkpoint
+from .storage.results import (
+    DISCARDED_WARNING,
+    RunFolder,
+    discarded_samples,
+    existing_checkpoint,
+)
+from .storage.trained_model import describe_task
 
 require_packages()
 app = ServerApp()
@@ -85,10 +86,15 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     before = existing_checkpoint(strategy.checkpoint)
     done = None if before is None else StoredProgress.read(before, initial)
     num_clients = wait_for_clients(grid, settings.timeout, for_all=done is None)
-    statistics = _describe_data(num_clients, settings, data)
+    statistics = describe_data(num_clients, settings, data)
     first_round = None if done is None else done.round + 1
     shapes = {name: array.shape for name, array in initial.items()}
-    folder.write_start(settings, statistics, first_round, shapes, data_hash, spec.form)
+    if discarded_samples(folder.read("config.json") or {}):
+        logger.warning("Partition: %s", DISCARDED_WARNING)
+    task = describe_task(spec, data)
+    folder.write_start(
+        settings, statistics, first_round, shapes, data_hash, spec.form, task
+    )
     innermost = unwrap_grid(grid)
     clock = innermost if isinstance(innermost, TimedGrid) else None
     test_set = data.to_form(data.test_x, spec.form), data.test_y
@@ -105,7 +111,8 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
         evict=settings.evict,
     )
     rounds.complete()
-    if not result.train_metrics_clientapp:
+    # A user's strategy need not return metrics.
+    if not result.train_metrics_clientapp and not strategy.ledger.has_usable_reply():
         raise SimulationError(
             f"no client returned a usable update in {settings.num_rounds} rounds."
         )
@@ -120,43 +127,3 @@ def _specify_task(settings: Settings) -> TaskSpec:
     if decision.warning:
         logger.warning("%s", decision.warning)
     return decision.spec
-
-
-def _describe_data(
-    num_clients: int, settings: Settings, data: Dataset
-) -> dict[str, Any]:
-    """Log how the data are divided, and return the content of partition.json."""
-    if settings.partition == LOCAL:
-        logger.info("Partition local: %d clients, each with its own data", num_clients)
-        statistics: dict[str, Any] = {"partition": LOCAL, "num_clients": num_clients}
-    else:
-        statistics = _partition_statistics(num_clients, settings, data)
-    logger.info(
-        "Each client holds out a tenth of its samples for evaluation, and never "
-        "trains on them, even if no client evaluates"
-    )
-    statistics["held_out_fraction"] = HELD_OUT_FRACTION
-    if settings.dataset not in TEXTS:
-        counts = data.test_y.bincount(minlength=data.num_classes)
-        statistics["test_class_counts"] = counts.tolist()
-    return statistics
-
-
-def _partition_statistics(
-    num_clients: int, settings: Settings, data: Dataset
-) -> dict[str, Any]:
-    parts = partition_dataset(settings.partitioning, num_clients)
-    statistics = statistics_of(parts, data.train_y.numpy(), data.num_classes)
-    logger.info(
-        "Partition %s of %s: %d clients with %d to %d samples (median %.0f); mean "
-        "label entropy per client %.2f bits, of %.2f bits overall",
-        settings.partition,
-        settings.dataset,
-        statistics["num_clients"],
-        statistics["size_min"],
-        statistics["size_max"],
-        statistics["size_median"],
-        statistics["label_entropy_bits_mean"],
-        statistics["label_entropy_bits_all"],
-    )
-    return statistics | {"num_held_out": sum(count_held_out(len(p)) for p in parts)}

@@ -67,7 +67,7 @@ def _is_builtin(cls: type) -> bool:
 
 
 def register_module(name: str) -> None:
-    """Import a module, and register the compressors in it.
+    """Import a module or a ``.py`` file, and register the compressors in it.
 
     Raises
     ------
@@ -76,7 +76,14 @@ def register_module(name: str) -> None:
     SettingError
         If there are no compressors in it.
     """
-    module = importlib.import_module(name)
+    if name.endswith(".py"):
+        from ..runtime.user_modules import import_file
+
+        if not os.path.isfile(name):
+            raise ImportError(f"no such file: {name}")
+        module = import_file(Path(name).resolve())
+    else:
+        module = importlib.import_module(name)
     found = [
         value
         for value in vars(module).values()
@@ -104,12 +111,21 @@ def share_module(name: str) -> None:
         See `register_module`.
     """
     register_module(name)
+    if name.endswith(".py"):
+        _add_to_environment(MODULES, os.path.abspath(name).replace(",", "%2C"), ",")
+        return
     top = name.partition(".")[0]
     where = Path(sys.modules[top].__file__ or top)
     folder = where.parents[where.name == "__init__.py"]
     if str(folder) not in (get_path("purelib"), get_path("platlib")):
         _add_to_environment("PYTHONPATH", str(folder), os.pathsep)
     _add_to_environment(MODULES, name, ",")
+
+
+def list_shared_modules() -> list[str]:
+    """Return the modules and files of `MODULES`, in which ``%2C`` means a comma."""
+    names = os.environ.get(MODULES, "").split(",")
+    return [name.replace("%2C", ",") for name in names if name]
 
 
 def _add_to_environment(variable: str, text: str, separator: str) -> None:
@@ -124,7 +140,7 @@ def load() -> None:
         if _loaded:
             return
         _loaded = True
-        for module in filter(None, os.environ.get(MODULES, "").split(",")):
+        for module in list_shared_modules():
             register_module(module)
         for point in entry_points(group=GROUP):
             try:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 import sys
-from argparse import ArgumentTypeError
+from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Collection, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from . import names, numbers
 
@@ -15,6 +15,25 @@ Value = TypeVar("Value")
 _FLAG = re.compile(
     r"(?:--|[\u2010-\u2015\u2212]-?){1,2}([a-z][\w-]*)(=.*)?", re.I | re.S
 )
+
+
+class Parser(ArgumentParser):
+    """An argument parser that answers an unknown flag with the closest known one."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Parse the arguments, and exit with one line if a flag is unknown."""
+        found, others = super().parse_known_args(args, namespace)
+        for word in others:
+            if word.startswith("--"):
+                flags = [x for action in self._actions for x in action.option_strings]
+                self.reject_name("flag", word.partition("=")[0], flags)
+        return found, others
+
+    def reject_name(self, kind: str, name: str, known: Collection[str]) -> None:
+        """Exit with one line that suggests the closest known name."""
+        hint = names.suggest_name(name, known)
+        hint += "See --help." if hint else "see --help."
+        self.exit(2, f"{self.prog}: error: unknown {kind} {name}; {hint}\n")
 
 
 def normalize_flags(arguments: Sequence[str] | None = None) -> list[str]:

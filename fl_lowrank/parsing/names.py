@@ -77,10 +77,14 @@ def find_by_prefix(name: str, names: Collection[str]) -> str | None:
     return found
 
 
+def suggest_name(name: str, names: Iterable[str]) -> str:
+    """Return "did you mean ...? " with the closest name; "" if none is close."""
+    by_form = {normalize_name(known): known for known in names}
+    near = get_close_matches(normalize_name(name[:_LONGEST]), by_form, n=1)
+    return f"did you mean {by_form[near[0]]}? " if near else ""
+
+
 def format_choices(name: str, names: Iterable[str]) -> str:
     """Format the valid names for an error message, suggesting the closest one."""
     names = list(names)
-    by_form = {normalize_name(known): known for known in names}
-    near = get_close_matches(normalize_name(name[:_LONGEST]), by_form, n=1)
-    meant = f"did you mean {by_form[near[0]]}? " if near else ""
-    return f"{meant}available: {', '.join(names) or 'none'}"
+    return f"{suggest_name(name, names)}available: {', '.join(names) or 'none'}"

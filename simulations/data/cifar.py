@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from ..errors import SimulationError
-from .dataset import DATA_VARIABLE, Dataset, data_folder
+from .dataset import DATA_VARIABLE, Dataset, Preparation, data_folder
 from .download import cache_folder, download
 from .reading import checked_labels
 
@@ -38,6 +38,20 @@ _BATCHES = {
         "test": ["cifar-10-batches-py/test_batch"],
     },
     100: {"train": ["cifar-100-python/train"], "test": ["cifar-100-python/test"]},
+}
+_CLASS_NAMES = {
+    10: "airplane automobile bird cat deer dog frog horse ship truck",
+    100: """apple aquarium_fish baby bear beaver bed bee beetle bicycle bottle
+        bowl boy bridge bus butterfly camel can castle caterpillar cattle
+        chair chimpanzee clock cloud cockroach couch crab crocodile cup
+        dinosaur dolphin elephant flatfish forest fox girl hamster house
+        kangaroo keyboard lamp lawn_mower leopard lion lizard lobster man
+        maple_tree motorcycle mountain mouse mushroom oak_tree orange orchid
+        otter palm_tree pear pickup_truck pine_tree plain plate poppy
+        porcupine possum rabbit raccoon ray road rocket rose sea seal shark
+        shrew skunk skyscraper snail snake spider squirrel streetcar sunflower
+        sweet_pepper table tank telephone television tiger tractor train trout
+        tulip turtle wardrobe whale willow_tree wolf woman worm""",
 }
 _ARRAY_NAMES = ("_reconstruct", "ndarray", "dtype")
 
@@ -83,6 +97,8 @@ def load_cifar(num_classes: int, side: int = _SIDE) -> Dataset:
         _standardized(test_x, which, side),
         torch.from_numpy(test_y),
         num_classes=num_classes,
+        class_names=tuple(_CLASS_NAMES[num_classes].split()),
+        preparation=Preparation(True, 255, which.mean, which.deviation),
     )
 
 

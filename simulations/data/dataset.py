@@ -18,12 +18,27 @@ SPLIT_SEED = 2010
 
 
 @dataclass(frozen=True)
+class Preparation:
+    """How a raw sample becomes the model's input, as config.json states it.
+
+    With `moves_channels`, the last axis moves to the front. Values are divided by
+    `divisor`, and standardized with the `mean` and `std` of each channel.
+    """
+
+    moves_channels: bool = False
+    divisor: float = 1
+    mean: tuple[float, ...] = (0.0,)
+    std: tuple[float, ...] = (1.0,)
+
+
+@dataclass(frozen=True)
 class Dataset:
     """Training and test samples, with float32 features and int64 labels from 0.
 
     In a text dataset the features are int64 too, and each character has a label.
     `owners` holds the ID of the person to whom each training sample belongs, if the
     dataset has that information. `description` says how a custom dataset was read.
+    `class_names` and `preparation` describe a built-in dataset.
     """
 
     train_x: Tensor  # (n, *sample shape)
@@ -33,6 +48,8 @@ class Dataset:
     num_classes: int
     owners: Tensor | None = None  # (n,)
     description: str = ""
+    class_names: tuple[str, ...] = ()
+    preparation: Preparation | None = None
 
     @property
     def sample_shape(self) -> tuple[int, ...]:
@@ -42,6 +59,10 @@ class Dataset:
     def to_form(self, x: Tensor, form: str) -> Tensor:
         """Return some of the samples in a form; built-in samples have only one."""
         return x
+
+    def describe_preparation(self, form: str) -> Preparation:
+        """Say how a raw sample gets a form."""
+        return self.preparation or Preparation()
 
     def iterate_converted(self, x: Tensor) -> Iterator[Tensor]:
         """Yield samples in the converted form, without a copy of all at once."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from .dataset import SPLIT_SEED, Dataset
+from .dataset import SPLIT_SEED, Dataset, Preparation
 
 _TEST_SHARE = 0.2
 _LARGEST_PIXEL = 16.0
@@ -36,4 +36,7 @@ def load_digits() -> Dataset:
             stratify=bunch.target,
         )
     )
-    return Dataset(train_x, train_y, test_x, test_y, num_classes=10)
+    preparation = Preparation(divisor=_LARGEST_PIXEL)
+    return Dataset(
+        train_x, train_y, test_x, test_y, num_classes=10, preparation=preparation
+    )

@@ -11,7 +11,7 @@ from .cifar import load_cifar
 from .custom import CONVERTED, CustomDataset, Role, load_custom_dataset
 from .dataset import Dataset
 from .digits import load_digits
-from .fashion_mnist import load_fashion_mnist
+from .fashion_mnist import load_fashion_mnist, load_mnist
 from .libsvm import load_libsvm
 from .plays import load_dialogues, load_shakespeare
 
@@ -23,6 +23,7 @@ TEXTS: dict[str, Callable[[], Dataset]] = {
 DATASETS: dict[str, Callable[[], Dataset]] = {
     "digits": load_digits,
     "fashion-mnist": load_fashion_mnist,
+    "mnist": load_mnist,
     "cifar10": functools.partial(load_cifar, 10),
     "cifar100": functools.partial(load_cifar, 100),
     "cifar10-16": functools.partial(load_cifar, 10, side=16),

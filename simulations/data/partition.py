@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import SimulationError, choose
+from ..settings.environment import set_variable
 from .load import TEXTS, load_unconverted
 
 if TYPE_CHECKING:
@@ -145,11 +146,8 @@ def share_partitions(wanted: Iterable[tuple[Partitioning, int]]) -> Iterator[Non
             ends = np.cumsum([len(part) for part in parts])
             path = _locate(Path(folder), how, num_clients)
             np.savez(path, indices=np.concatenate(parts), ends=ends)
-        os.environ[_FOLDER_VARIABLE] = folder
-        try:
+        with set_variable(_FOLDER_VARIABLE, folder):
             yield
-        finally:
-            del os.environ[_FOLDER_VARIABLE]
 
 
 def _locate(folder: Path, how: Partitioning, num_clients: int) -> Path:

@@ -95,6 +95,7 @@ def plays(text: str, source: str = "the text") -> Dataset:
         test_x,
         test_y,
         num_classes=len(alphabet),
+        class_names=tuple(alphabet),
         owners=torch.arange(len(parts)).repeat_interleave(
             torch.tensor([len(x) for x, _ in parts])
         ),

@@ -109,7 +109,7 @@ def _check(settings: DecentralisedSettings) -> None:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = command.Parser(
         prog="fl-lowrank simulate decentralised",
         description="Simulate decentralised training on a graph, without a server: "
         f"all settings of an experiment, or one run with custom settings ({OWN}).",
@@ -125,6 +125,6 @@ def _parser() -> argparse.ArgumentParser:
         "--only", help="comma-separated names of the experiment's settings to run"
     )
     add_folder_flags(parser, 1, "number of parallel runs")
-    title = "A flag applies to all runs, unless the experiment compares that setting."
+    title = "settings of all runs, unless the experiment compares them"
     add_flags(parser, title, DecentralisedSettings)
     return parser

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from ..data import Dataset, load_dataset
 from ..errors import SimulationError
+from ..local.augmentation import augment_batch, check_augmentation
 from ..local.devices import DEVICES
 from ..local.training import evaluate, select_device
 from ..models import build_model
@@ -36,6 +38,7 @@ class ClientSamples:
         self, settings: DecentralisedSettings, data: Dataset | None = None
     ) -> None:
         loaded = data or load_dataset(settings.dataset, settings.train_samples)
+        check_augmentation(settings.augment, loaded.sample_shape)
         self.data = to_run_device(loaded, settings)
         num_clients = read_graph(settings.topology).num_nodes
         self.periods = settings.periods_to_train(num_clients)
@@ -51,7 +54,9 @@ class ClientSamples:
     def batch(self, client: int, number: int) -> tuple[Tensor, Tensor]:
         """Return the samples and labels of a client's batch `number`, from 0."""
         index = self.batches.draw(client, number).to(self.data.train_y.device)
-        return self.data.train_x[index], self.data.train_y[index]
+        rng = np.random.default_rng((self._settings.seed, client, number))
+        x = augment_batch(self.data.train_x[index], self._settings.augment, rng)
+        return x, self.data.train_y[index]
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a step, counted from 0."""
@@ -85,6 +90,7 @@ def build_clients(
         model.to(data.train_x.device, data.train_x.dtype),
         num_clients,
         momentum=settings.momentum,
+        weight_decay=settings.weight_decay,
         precision="float32" if double else settings.precision,
     )
 

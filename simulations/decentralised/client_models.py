@@ -40,10 +40,17 @@ class ClientModels:
     """
 
     def __init__(
-        self, model: nn.Module, num_clients: int, *, momentum: float, precision: str
+        self,
+        model: nn.Module,
+        num_clients: int,
+        *,
+        momentum: float,
+        precision: str,
+        weight_decay: float = 0.0,
     ) -> None:
         self.model = model
         self.momentum = momentum
+        self.weight_decay = weight_decay
         self.precision = precision
         self._named = dict(model.named_parameters())
         self._buffers = [b for b in model.buffers() if b.dtype.is_floating_point]
@@ -176,6 +183,8 @@ class ClientModels:
             velocities = rows_as_tensors(self.velocities[client], self.layout)
         for name, gradient in gradients.items():
             step = gradient.contiguous()
+            if self.weight_decay:
+                step = step.add(parameters[name], alpha=self.weight_decay)
             if velocities:
                 step = velocities[name].mul_(self.momentum).add_(step)
             parameters[name].sub_(step, alpha=lr)

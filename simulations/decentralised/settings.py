@@ -12,6 +12,7 @@ from fl_lowrank.parsing.values import is_none
 from fl_lowrank.research.mixing.weights import RULES
 
 from ..errors import SimulationError
+from ..local.augmentation import AUGMENT_HELP, AUGMENTATIONS
 from ..local.devices import DEVICES
 from ..settings.options import option
 from ..settings.task import TaskSettings
@@ -97,6 +98,8 @@ class DecentralisedSettings(TaskSettings):
     momentum: float = option(
         0.9, "Momentum of the clients' SGD; momentum buffers are not mixed.", least=0
     )
+    weight_decay: float = option(0.0, "Weight decay of the clients' SGD.", least=0)
+    augment: str = option("none", AUGMENT_HELP, choices=AUGMENTATIONS)
     lr_scaling: str = option(
         "none",
         "linear multiplies the learning rate by the number of clients.",

@@ -14,6 +14,11 @@ from ..runner.command import check_overrides
 from ..settings.sources import make_absolute
 from ..storage.results import folder_name, uplink_label
 
+#: By the key of a learning rate: the key and the value that select Adam.
+ADAM_CHOICES = {"server-lr": ("strategy", "fedadam"), "lr": ("optimizer", "adamw")}
+#: The defaults of Flower and PyTorch. With the rates of SGD, Adam ends at chance.
+_ADAM_RATES = {"server-lr": 0.1, "lr": 0.001}
+
 
 @dataclass(frozen=True)
 class Run:
@@ -25,12 +30,15 @@ class Run:
         Folder of its results in the experiment's folder: ``setting/seed-n``.
     setting : str
         Name of the setting in tables and figures.
+    notes : tuple of str
+        Lines that name the learning rates that were chosen for the run.
     """
 
     name: str
     setting: str
     num_clients: int
     settings: Settings
+    notes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -48,6 +56,12 @@ class Experiment:
         One line for the help.
     other_task_note : str
         Printed below the report if the user has changed the dataset or the model.
+    options : Mapping[str, Mapping[str, Any]]
+        The values that `comparing` has given to each setting, by name.
+    takes_uplinks : bool
+        Whether each ``--uplink`` adds a row.
+    adam_rates : Mapping[str, float]
+        The learning rates for `ADAM_CHOICES`, unless a rate is named.
     """
 
     num_clients: int
@@ -56,11 +70,21 @@ class Experiment:
     seeds: tuple[int, ...] = (0,)
     description: str = ""
     other_task_note: str = ""
+    options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    takes_uplinks: bool = False
+    adam_rates: Mapping[str, float] = field(default_factory=_ADAM_RATES.copy)
 
     @property
     def compared(self) -> frozenset[str]:
         """The run config keys that distinguish the settings."""
-        return frozenset().union(*self.settings.values()) or frozenset({"uplink"})
+        keys = frozenset().union(*self.settings.values()) or frozenset({"uplink"})
+        return keys | {rate for rate, (key, _) in ADAM_CHOICES.items() if key in keys}
+
+    def with_uplinks(self, uplinks: Iterable[str]) -> Experiment:
+        """Return an experiment with a row for each uplink that no row has yet."""
+        known = {config["uplink"] for _, config in self._configs({})}
+        added = {spec: {"uplink": spec} for spec in uplinks if spec not in known}
+        return replace(self, settings={**self.settings, **added})
 
     def comparing(
         self, options: Mapping[str, Sequence[Any]], preset: str = "default"
@@ -71,7 +95,7 @@ class Experiment:
         with each combination. The uplink ``auto`` is labelled by the `preset`.
         """
         self._check(options)
-        settings = {}
+        settings, by_row = {}, {}
         for name, changes in self.settings.items():
             for values in itertools.product(*options.values()):
                 chosen = dict(zip(options, values, strict=True))
@@ -79,11 +103,9 @@ class Experiment:
                     _label_option(key, value, chosen.get("preset", preset))
                     for key, value in chosen.items()
                 ]
-                settings[", ".join([name] * bool(name) + labels)] = {
-                    **changes,
-                    **chosen,
-                }
-        return replace(self, settings=settings)
+                row = ", ".join([name] * bool(name) + labels)
+                settings[row], by_row[row] = {**changes, **chosen}, chosen
+        return replace(self, settings=settings, options=by_row)
 
     def runs(self, overrides: Mapping[str, Any], num_clients: int | None) -> list[Run]:
         """List the runs, one per setting and seed, with the user's overrides applied.
@@ -99,9 +121,15 @@ class Experiment:
             if setting not in folders:
                 folders[setting] = _new_folder(setting, folders.values())
             sources = {key: make_absolute(config[key]) for key in SOURCE_KEYS}
+            named = {**self.common, **self.settings[name], **overrides}
+            notes = []
+            for rate, (key, adam) in ADAM_CHOICES.items():
+                if config[key] == adam and rate not in named:
+                    config[rate] = self.adam_rates[rate]
+                    notes.append(f"Using --{rate} {config[rate]:g} for {adam}.")
             settings = Settings.from_run_config(config | sources)
             run = f"{folders[setting]}/seed-{settings.seed}"
-            found.append(Run(run, setting, clients, settings))
+            found.append(Run(run, setting, clients, settings, tuple(notes)))
         return found
 
     def select_note(self, runs: Iterable[Run]) -> str:

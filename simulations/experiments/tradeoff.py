@@ -50,6 +50,7 @@ TRADEOFF = Experiment(
     description="the same with three sizes of each family, top-k and the presets",
     num_clients=FAMILIES.num_clients,
     common=FAMILIES.common,
+    takes_uplinks=True,
     settings={BASELINE: {"uplink": "identity()"}}
     | {name: size.overrides for name, size in SIZES.items()},
 )

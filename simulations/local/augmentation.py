@@ -11,6 +11,7 @@ from ..data.custom.samples import has_channels_last
 from ..errors import SimulationError
 
 AUGMENTATIONS = ("none", "crop", "crop-flip")
+AUGMENT_HELP = "Random crops of training images after padding by an eighth, and flips."
 
 
 def check_augmentation(name: str, sample_shape: tuple[int, ...]) -> None:

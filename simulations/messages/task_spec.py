@@ -39,6 +39,8 @@ class TaskSpec:
         The values of ``model.training`` for which the output is one probability.
     data_hash : str
         The hash of the server's data; empty unless nodes should have the same data.
+    keeps_one_output : bool
+        See `build_model`. False for a run that began before release 0.17.
     """
 
     form: str
@@ -50,6 +52,7 @@ class TaskSpec:
     class_names: tuple[str, ...]
     probability_modes: tuple[bool, ...] = ()
     data_hash: str = ""
+    keeps_one_output: bool = True
 
     @classmethod
     def of(cls, data: Dataset, form: str) -> TaskSpec:
@@ -72,6 +75,8 @@ class TaskSpec:
         for field in fields(cls):
             value = record.get(field.name, [])
             values[field.name] = tuple(value) if isinstance(value, list) else value
+        # Servers before release 0.17 do not send this field.
+        values["keeps_one_output"] = values["keeps_one_output"] is True
         spec = cls(**values)
         if not (
             spec.form in FORMS
@@ -101,7 +106,12 @@ class TaskSpec:
         """Build the initial model, on the CPU."""
         num_classes, dtype = len(self.labels), getattr(torch, self.dtype)
         model = build_model(
-            settings.model, self.shape, num_classes, settings.seed, dtype
+            settings.model,
+            self.shape,
+            num_classes,
+            settings.seed,
+            dtype,
+            keeps_one_output=self.keeps_one_output,
         )
         mark_probabilities(model, self.probability_modes)
         return model

@@ -1,4 +1,4 @@
-"""Load the arrays of a message into a model."""
+"""Load the arrays of a message into a model, and count a model's bytes."""
 
 from __future__ import annotations
 
@@ -31,3 +31,8 @@ def load_state(model: nn.Module, arrays: Mapping[str, Tensor]) -> None:
             x = torch.where(is_same, own.cpu(), x.round().to(own.dtype))
         state[name] = x
     model.load_state_dict(state)
+
+
+def count_bytes(model: nn.Module) -> int:
+    """Return the size of a model's state dict."""
+    return sum(x.nbytes for x in model.state_dict().values())

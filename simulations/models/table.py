@@ -56,14 +56,24 @@ def build_model(
     num_classes: int,
     seed: int,
     dtype: torch.dtype = torch.float32,
+    *,
+    keeps_one_output: bool = True,
 ) -> nn.Module:
     """Build a model by name or source; its initial weights depend only on the seed.
 
     `input_shape` is (channels, height, width), or (features,) for `logistic`. `dtype`
-    is that of the samples.
+    is that of the samples. With `keeps_one_output` and two classes, a source keeps its
+    default ``num_classes=1``.
     """
     if is_source(name):
-        return build_custom_model(name, input_shape, num_classes, seed, dtype)
+        return build_custom_model(
+            name,
+            input_shape,
+            num_classes,
+            seed,
+            dtype,
+            keeps_one_output=keeps_one_output,
+        )
     architecture = choose(MODELS, name, "model")
     if architecture.needs_images and len(input_shape) != 3:
         raise SimulationError(

@@ -49,6 +49,8 @@ _AGENTS: Mapping[str, tuple[Mapping[str, Any], int]] = {
     ),
     "cycle of 50 with chords": ({"topology": "cycle:50,7,15", "batch_size": 32}, 1600),
 }
+#: These values are ours: the thesis's 91.5% on CIFAR-10 usually needs both.
+_FULL: Mapping[str, Any] = {"augment": "crop-flip", "weight_decay": 1e-4}
 #: A run of the same network that takes minutes, for the first entry of `_AGENTS`.
 _SHORTER: Mapping[str, Any] = {
     **{"train_samples": 6000, "epochs": 4, "warmup_epochs": 1.0, "evaluate_every": 4},
@@ -85,7 +87,7 @@ def _settings(full: bool) -> Settings:
     found = {topology: partial(_measure_graph, topology) for topology in _CYCLES}
     for dataset in ("cifar10", "cifar100") if full else ():
         for name in _AGENTS:
-            found |= _with_baseline(dataset, name, {})
+            found |= _with_baseline(dataset, name, _FULL)
     return found
 
 
@@ -168,7 +170,8 @@ CONSENSUS = Study(
     'distributed training of neural networks" (in Russian), Saint Petersburg State '
     "University, 2021. Test accuracies are differences, in percentage points, from a "
     "centralized model that trains on all data with the combined batch size of all "
-    "agents (clients).",
+    "agents (clients). The `--full` runs use `crop-flip` and a weight decay of 1e-4; "
+    "these values are ours, and the shorter runs have neither.",
     claims=[
         Claim(
             "Decentralized training is as accurate as centralized training",

@@ -79,7 +79,7 @@ def _measure(name: str, settings: Settings, out: Path, console: Console) -> None
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = typed.Parser(
         prog="fl-lowrank simulate papers",
         description="Without a paper name: list the papers' claims, the stored "
         "results and the verdicts. With a name: measure that paper's claims, which "

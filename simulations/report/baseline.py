@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from ..config import ADDED_KEYS
 from ..storage.results import DURATION_SETTINGS, RunFolder, changed_settings
 from .summary import Summary, read_summary
 
@@ -32,7 +33,7 @@ COMPRESSION_SETTINGS = {
 def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
     """Return the stored baseline, or None unless it is comparable with every run."""
     baseline = read_summary(NAME, [RunFolder(_FOLDER)])
-    plain = baseline.config["run_config"]
+    plain = ADDED_KEYS | baseline.config["run_config"]
     for summary in summaries:
         settings = summary.settings
         differences = set(changed_settings(plain, settings)) - DURATION_SETTINGS

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import argparse
 import math
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,6 +15,7 @@ from rich.text import Text
 
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
+from fl_lowrank.strategies.ledger import format_size
 
 from ..errors import SimulationError
 from ..runner.command import run_command
@@ -25,6 +25,7 @@ from .differences import Difference, find_baseline, subtract_baseline
 from .figures import write_figure, write_picture
 from .graph_report import draw, graph_table
 from .notes import notes
+from .partition_figure import write_partition_figure
 from .spreadsheet import Row, list_graph_rows, list_rows, write_csv
 from .summary import (
     BALANCED,
@@ -34,7 +35,7 @@ from .summary import (
     choose_metrics,
     read_summaries,
 )
-from .tables import new_table
+from .tables import format_megabytes, new_table
 from .tradeoff import write_tradeoff
 
 _LEVEL = 0.9
@@ -77,12 +78,15 @@ def write_report(
         console.print(table)
         console.print()
     console.print(_communication_table(rows))
+    if overhead := _describe_overhead(rows):
+        console.print(Text(overhead), soft_wrap=True)
     for note in [*notes(rows), *([SOURCE] if baseline else [])]:
         console.print(note, markup=False, highlight=False)
     for summary in summaries if arrays else ():
         console.print(array_table(summary))
     _save_rows(root, list_rows(rows, target), console)
     write_figure(root / "plot.png", rows)
+    write_partition_figure(root / "partition.png", summaries)
     if paths := write_tradeoff(root, rows):
         names = ", ".join(path.name for path in paths)
         console.print(Text(f"The differences against the uplink's bytes: {names}."))
@@ -130,7 +134,9 @@ def _quality(summary: Summary) -> str:
 
 def _short_megabytes(size_bytes: float) -> str:
     size = size_bytes / 1e6
-    return f"{size:.{0 if size >= 10 else 1 if size >= 1 else 2}f} MB"
+    if size < 1:
+        return f"{format_megabytes(size_bytes)} MB"
+    return f"{size:.{0 if size >= 10 else 1}f} MB"
 
 
 def _choose_target(summaries: Sequence[Summary], level: float) -> float:
@@ -150,12 +156,18 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
     else:
         has_clock = any(summary.hours[-1] for summary in summaries)
         unit = "Time" if has_clock else "Rounds"
-        headers = ["Test\naccuracy", f"{unit} to\n{target:.0%} accuracy"]
+        count = _count_averaged(summaries)
+        mean = (
+            "Test\naccuracy"
+            if count == "1"
+            else f"Test accuracy,\nmean of\nlast {count}"
+        )
+        headers = [mean, "Final\naccuracy", f"{unit} to\n{target:.0%} accuracy"]
         caption = f"Test accuracy: {_describe_average(summaries)}"
     if any(len(summary.runs) > 1 for summary in summaries):
         caption += ", ± standard deviation over seeds"
     caption += ".\nnmse: mean squared compression error, relative to the squared norm"
-    headers += ["Uplink\nnmse", "Encoding and\ndecoding (s)", "Wall\ntime (s)"]
+    headers += ["Uplink\nnmse", "Encoding,\ndecoding\n(s)", "Wall\ntime\n(s)"]
     table = new_table(headers, f"{caption}.", title="Training")
     for summary in summaries:
         table.add_row(
@@ -219,14 +231,30 @@ def _format_difference(difference: Difference | None, digits: int) -> str:
     return mean if error is None else f"{mean} ± {error:.{digits}f}"
 
 
-def _describe_average(summaries: Sequence[Summary]) -> str:
+def _count_averaged(summaries: Sequence[Summary]) -> str:
     """Say how many evaluations the accuracies average; short runs have fewer."""
     counts = [summary.num_averaged for summary in summaries]
     least, most = min(counts), max(counts)
-    if most == 1:
-        return "the last evaluation"
-    count = str(most) if least == most else f"{least} to {most}"
-    return f"mean of the last {count} evaluations"
+    return str(most) if least == most else f"{least} to {most}"
+
+
+def _describe_average(summaries: Sequence[Summary]) -> str:
+    count = _count_averaged(summaries)
+    return (
+        "the last evaluation"
+        if count == "1"
+        else f"mean of the last {count} evaluations"
+    )
+
+
+def _describe_overhead(summaries: Sequence[Summary]) -> str:
+    """Return the line with each row's traffic in a deployment; "" for old files."""
+    rows = "; ".join(
+        f"{s.name} {' + '.join(format_size(round(x)) for x in s.socket_bytes)}"
+        for s in summaries
+        if all(s.socket_bytes)
+    )
+    return rows and f"Estimated uplink + downlink with Flower's overhead: {rows}."
 
 
 def _communication_table(summaries: Sequence[Summary]) -> Table:
@@ -245,7 +273,7 @@ def _communication_table(summaries: Sequence[Summary]) -> Table:
         ratios = summary.uplink_ratio, summary.downlink_ratio, summary.total_ratio
         table.add_row(
             Text(_label(summary)),
-            *map(_megabytes, sizes),
+            *map(format_megabytes, sizes),
             *(f"{ratio:.1f}x" if ratio else "-" for ratio in ratios),
         )
     return table
@@ -258,17 +286,14 @@ def _label(summary: Summary) -> str:
     return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
 
-def _megabytes(size_bytes: float) -> str:
-    return f"{size_bytes / 1e6:.{2 if size_bytes < 1e9 else 0}f}"
-
-
-def _accuracy(summary: Summary, level: float) -> tuple[str, str]:
-    """Format the final accuracy, and the round or time that first reached `level`."""
+def _accuracy(summary: Summary, level: float) -> tuple[str, str, str]:
+    """Format the mean and the final accuracy, and when `level` was first reached."""
     reached, when = summary.first_round_reaching(level), "never"
     if reached is not None:
         minutes = summary.count_minutes_to(level)
         when = f"{minutes:.1f} min" if minutes else str(reached)
-    return _with_deviation(summary.last_accuracy, summary.last_accuracy_deviation), when
+    mean = _with_deviation(summary.last_accuracy, summary.last_accuracy_deviation)
+    return mean, f"{summary.accuracy[-1]:.4f}", when
 
 
 def _loss(summary: Summary) -> str:
@@ -281,7 +306,7 @@ def _with_deviation(mean: float, deviation: float | None) -> str:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Report on the folder named on the command line, and return the exit code."""
-    parser = argparse.ArgumentParser(
+    parser = command.Parser(
         prog="fl-lowrank simulate report",
         description="Print the tables of an experiment and redraw its plots, from its "
         "result files.",

@@ -6,11 +6,17 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from ..storage.results import DURATION_SETTINGS, changed_settings, stored_settings
+from ..storage.results import (
+    DURATION_SETTINGS,
+    LOST_STATE,
+    changed_settings,
+    stored_settings,
+)
 from .summary import Summary
 
 #: Settings that define the task. Runs that differ in one are not comparable.
 _TASK = ("dataset", "model", "train-samples", "partition")
+_WITH_SERVER_RATE = ("fedavgm", "diloco", "fedadam", "fedbuff")
 _MAX_ROUNDS = 10
 
 
@@ -22,6 +28,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
         if done < asked:
             yield f"{summary.name}: only {done} of {asked} rounds were completed."
         yield from _lost_updates(summary)
+        yield from _lost_states(summary)
     yield from _compare_with_largest_class(summaries)
     yield from _differences(
         "number of rounds", {s.name: str(s.num_rounds) for s in summaries}
@@ -48,6 +55,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
 def _compare_with_largest_class(summaries: Sequence[Summary]) -> Iterator[str]:
     """Name the runs whose final model is no more accurate than a constant answer."""
     names: dict[float, list[str]] = {}
+    rates: dict[str, None] = {}
     for summary in summaries:
         total = sum(summary.test_class_counts)
         if summary.is_text or not total:
@@ -59,11 +67,32 @@ def _compare_with_largest_class(summaries: Sequence[Summary]) -> Iterator[str]:
             if count < len(summary.runs):
                 name += f" ({count} of {len(summary.runs)} seeds)"
             names.setdefault(largest / total, []).append(name)
+            rates |= dict.fromkeys(_list_rates(summary.settings))
     for share, group in names.items():
         yield (
             f"Always predicting the largest class gives {share:.2%} accuracy. These "
             f"runs end no higher: {'; '.join(group)}."
         )
+    if rates:
+        yield f"Their learning rates may not suit the task: {', '.join(rates)}."
+
+
+def _list_rates(settings: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the flags of the learning rates that a run has used."""
+    if "lr" in settings:
+        yield f"--lr {settings['lr']:g}"
+    if settings.get("strategy") in _WITH_SERVER_RATE:
+        yield f"--server-lr {settings['server-lr']:g}"
+
+
+def _lost_states(summary: Summary) -> Iterator[str]:
+    for entry in itertools.chain.from_iterable(summary.runs):
+        if count := entry.get(LOST_STATE):
+            yield (
+                f"{summary.name}: {count} of the clients had lost their state at the "
+                f"resume in round {entry['round'] + 1}, so the accuracy and the bytes "
+                "differ from those of an uninterrupted run."
+            )
 
 
 def _lost_updates(summary: Summary) -> Iterator[str]:

@@ -25,6 +25,7 @@ def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
         | {"num_rounds": summary.num_rounds}
         | _describe_quality(summary, summaries)
         | _describe_costs(summary, target)
+        | {"final_accuracy": float(summary.accuracy[-1])}
         for summary in summaries
     ]
 

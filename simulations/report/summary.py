@@ -53,6 +53,8 @@ class Summary:
         The seed of each run; empty if they were not recorded.
     test_class_counts : tuple[int, ...]
         Number of test samples of each class; empty if it was not recorded.
+    label_counts : Sequence of Sequence of int
+        The samples by client and class with the lowest seed; empty if unknown.
     """
 
     name: str
@@ -63,6 +65,7 @@ class Summary:
     wall_seconds: float = 0.0
     seeds: tuple[int, ...] = ()
     test_class_counts: tuple[int, ...] = ()
+    label_counts: Sequence[Sequence[int]] = ()
 
     @property
     def settings(self) -> Mapping[str, Any]:
@@ -166,6 +169,11 @@ class Summary:
     def bytes_evaluate(self) -> float:
         """Bytes of the evaluation messages in one run, uplink plus downlink."""
         return self._total("bytes_down_evaluate") + self._total("bytes_up_evaluate")
+
+    @property
+    def socket_bytes(self) -> tuple[float, float]:
+        """Estimated uplink and downlink bytes with Flower's overhead; 0 if unknown."""
+        return self._total("bytes_up_socket"), self._total("bytes_down_socket")
 
     @property
     def bytes_up_dense(self) -> float:
@@ -330,6 +338,7 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
     seconds = [folder.read_wall_seconds() for folder in folders]
     configs = (folder.read("config.json") or {} for folder in folders)
     seeds = tuple(one.get("run_config", {}).get("seed") for one in configs)
+    lowest = first if None in seeds else folders[seeds.index(min(seeds))]
     return Summary(
         name,
         tuple(tuple(folder.read_rounds()) for folder in folders),
@@ -339,4 +348,5 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
         float(np.mean(seconds)) if all(seconds) else 0.0,
         () if None in seeds else seeds,
         tuple(partition.get("test_class_counts", ())),
+        (lowest.read("partition.json") or {}).get("label_counts", ()),
     )

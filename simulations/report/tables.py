@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from rich.table import Table
@@ -28,3 +29,11 @@ def new_table(headers: Iterable[str], caption: str, title: str | None = None) ->
     for header in headers:
         table.add_column(header, justify="right", overflow="fold", no_wrap=True)
     return table
+
+
+def format_megabytes(size_bytes: float) -> str:
+    """Format bytes as megabytes, with at least three significant digits."""
+    size, digits = size_bytes / 1e6, 2 if size_bytes < 1e9 else 0
+    if 0 < size < 1:
+        digits -= math.floor(math.log10(size))
+    return f"{size:.{digits}f}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,7 +16,8 @@ from fl_lowrank.compare.drawing import (
     write_legend,
 )
 
-from ..experiments.tradeoff import PRESETS, SIZES
+from ..experiments.labels import split_label
+from ..experiments.tradeoff import BASELINE, PRESETS, SIZES
 from ..storage.results import folder_name
 from .differences import find_baseline, subtract_baseline
 from .summary import METRIC_NAMES, Summary, choose_metrics
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 
 #: Where a point's label may go, in typographic points, in order of preference.
 _OFFSETS = [(x, y) for step in range(8, 33, 6) for y in (step, -step) for x in (-4, 4)]
+_COMPRESSOR = re.compile(r"(\w+)\(")
 
 
 class Point(NamedTuple):
@@ -42,9 +45,11 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
     Each value of a repeated flag, as in the row "default, lr=0.1", gets its own figure.
     """
     groups: dict[str, list[Summary]] = {}
+    if not any(split_label(summary.name)[0] == BASELINE for summary in summaries):
+        return []
     for summary in summaries:
-        name, _, variant = summary.name.partition(", ")
-        if name in SIZES:
+        name, variant = split_label(summary.name)
+        if name in SIZES or _COMPRESSOR.search(name):
             groups.setdefault(variant, []).append(summary)
     written: list[Path] = []
     for number, (variant, rows) in enumerate(groups.items(), 1):
@@ -66,10 +71,23 @@ def _collect_lines(
     lines: dict[str, list[Point]] = {}
     for row in rows:
         if found := subtract_baseline(row, summaries, metric):
-            family, label, _ = SIZES[row.name.partition(", ")[0]]
+            family, label = _place_row(split_label(row.name)[0])
             point = Point(label, row.bytes_up / 1e6, found.mean, found.standard_error)
             lines.setdefault(family, []).append(point)
     return lines
+
+
+def _place_row(name: str) -> tuple[str, str]:
+    """Return a row's line and label; a user's row joins its leading compressor."""
+    if name in SIZES:
+        return SIZES[name][:2]
+    leading = _COMPRESSOR.search(name)
+    assert leading is not None
+    family = leading[1]
+    is_alone = re.fullmatch(r"\w+\(([^()]*)\)", name)
+    if any(size.family == family for size in SIZES.values()):
+        family += "()"
+    return family, is_alone[1] if is_alone else name
 
 
 def draw_tradeoff(
@@ -78,6 +96,7 @@ def draw_tradeoff(
     baseline_megabytes: float,
     metric: str = "accuracy",
     title: str = "",
+    metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Draw one line per family, and save the figure in the format of each path."""
     figure, (axes,) = new_figure(1, 1, (8.4, 4.8))
@@ -101,7 +120,7 @@ def draw_tradeoff(
     figure.draw_without_rendering()  # fixes the layout, on which the labels depend
     _label_points(axes, [(p, styles[f]["color"]) for f in lines for p in lines[f]])
     for path in paths:
-        figure.savefig(path, dpi=200)
+        figure.savefig(path, dpi=200, metadata=metadata)
 
 
 def _draw_line(

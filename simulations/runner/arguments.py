@@ -1,12 +1,11 @@
-"""The command line of ``fl-lowrank simulate``."""
+"""Turn the command line, and the request of a resumed folder, into runs."""
 
 from __future__ import annotations
 
 import argparse
 import os
-import re
-import sys
 from collections.abc import Mapping, Sequence
+from contextlib import chdir
 from dataclasses import dataclass, replace
 from logging import CRITICAL
 from pathlib import Path
@@ -15,40 +14,46 @@ from typing import Any
 from fl_lowrank.compressors import plugins
 from fl_lowrank.defaults import (
     AUTO,
-    DEFAULT_DOWNLINK,
-    DEFAULT_UPLINK,
-    is_auto,
-    selects_default_downlink,
 )
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.parsing import command
-from fl_lowrank.parsing.names import find
 from fl_lowrank.parsing.values import parse_path
+from fl_lowrank.runtime.user_modules import extend_import_path
 
-from ..config import Settings, find_key
+from ..config import SOURCE_KEYS
 from ..data import LOCAL, NATURAL, load_unconverted
 from ..data.partition import count_usable_owners
-from ..errors import SimulationError, match_name
+from ..errors import SimulationError, choose
 from ..experiments import EXPERIMENTS, Experiment, Run
-from ..main import COMMANDS, PAPERS
+from ..experiments.labels import complete_labels, split_label
 from ..server.strategy import build_strategy
-from ..settings.options import add_flags, given_flags
-from ..settings.sources import is_source
-from ..storage.results import RunFolder, predates_auto
+from ..settings.sources import (
+    describe_error,
+    is_source,
+    make_absolute,
+    share_start_folder,
+)
+from ..storage.results import read_configs
 from .cluster import check_cluster
-from .command import FREE, add_folder_flags, output_folder
+from .command import output_folder
+from .earlier_defaults import apply_earlier_defaults
 from .exporting import Export
+from .flags import build_parser, match_experiment, read_num_clients, read_settings
 from .gpus import Placement, check_share, place_clients
 from .local import count_cores
+from .request import Request, join_lists
 
-_DEFAULT_EXPERIMENT = "digits"
-_ENGINES = ("flower", "loopback")
+#: The flags that a resume takes from the stored request, unless they are given again.
+_STORED_FLAGS = ("engine", "num_jobs", "num_gpus_per_client", "ray_address")
 _MAX_SEEDS = 1000
 
 
 @dataclass(frozen=True)
 class Arguments:
-    """The requested runs, the keys in which they differ, and each device's GPUs."""
+    """The requested runs, the keys in which they differ, and each device's GPUs.
+
+    `all_runs` also has the runs that only earlier commands on the folder have named.
+    """
 
     runs: list[Run]
     compared: frozenset[str]
@@ -58,58 +63,161 @@ class Arguments:
     placements: Mapping[str, Placement]
     ray_address: str
     resume: bool
+    request: Request
+    all_runs: list[Run]
     note: str = ""  # printed below the report
 
 
 def read_arguments(argv: Sequence[str] | None = None) -> Arguments | Export:
     """Read the command line, which asks for runs or, with --write-app, for an app."""
-    found = _parser().parse_args(command.normalize_flags(argv))
-    for module in getattr(found, "import"):
-        _import(module)
-    given: dict[str, list[Any]] = {}
-    for text in found.set:
-        for key, value in _settings(text).items():
-            given.setdefault(key, []).append(value)
-    if "out" in given:
-        raise SimulationError("run config: out is set by --out and --name.")
-    for key, texts in given_flags(found, Settings).items():
-        given[key] = [_converted(key, text) for text in texts]
-    if "=" in found.experiment:
-        raise SimulationError(
-            "expected an experiment name, found a setting: write --set before "
-            f"{found.experiment!r} too."
-        )
-    name = match_name(EXPERIMENTS, found.experiment, "experiment")
-    experiment = EXPERIMENTS[name]
-    root = output_folder(found, name)
-    if found.resume:
-        experiment = _with_original_defaults(experiment, root)
-    options = {
-        key: several
-        for key, values in given.items()
-        if key not in FREE and len(several := _unique(values)) > 1
-    }
-    overrides = {key: values[-1] for key, values in given.items() if key not in options}
+    parser, words = build_parser(), command.normalize_flags(argv)
+    defaults = {flag: parser.get_default(flag) for flag in _STORED_FLAGS}
+    found = parser.parse_args(words)
+    root = output_folder(found, match_experiment(found.experiment))
+    stored = Request.read(root) if found.resume else None
+    if stored is not None:
+        parser.set_defaults(experiment=stored.experiment, **stored.flags)
+        found = parser.parse_args(words)
+    name = match_experiment(found.experiment)
+    if stored is None or stored.experiment != name:
+        stored = Request(name, os.getcwd())
+    elif not os.path.isdir(stored.start_folder):
+        stored = replace(stored, start_folder=os.getcwd())
+    flags = {k: x for k in defaults if (x := getattr(found, k)) != defaults[k]}
+    request, given = _extend_request(replace(stored, flags=flags), found)
+    with share_start_folder(request.start_folder):
+        return _list_runs(request, given, found, root)
+
+
+def _extend_request(
+    stored: Request, found: argparse.Namespace
+) -> tuple[Request, dict[str, list[Any]]]:
+    """Add a command to a request; also return the settings of the command alone."""
+    imports = join_lists(
+        stored.imports, [*map(make_absolute, getattr(found, "import"))]
+    )
+    for module in imports:
+        _import(module, stored.start_folder)
+    given = read_settings(found)
+    if stored.start_folder != os.getcwd():
+        given |= {k: [*map(make_absolute, given[k])] for k in SOURCE_KEYS if k in given}
+    if found.seeds is not None:
+        first = given.get("seed", stored.settings.get("seed", [0]))[0]
+        given["seed"] = _seeds(first, found.seeds)
+    experiment = EXPERIMENTS[stored.experiment]
+    row_keys = {"seed"} if stored.num_runs > 1 else set()
+    if experiment.takes_uplinks:
+        row_keys.add("uplink")
+    elif stored.num_runs > 1 and _is_named_by_uplink(stored) and "uplink" in given:
+        row_keys.add("uplink")
+        stored = replace(stored, settings={"uplink": [AUTO]} | stored.settings)
+    settings = {"seed": list(experiment.seeds)} | stored.merge_settings(given, row_keys)
+    num_clients = read_num_clients(found)
+    if num_clients is None:
+        num_clients = stored.num_clients
+    request = replace(
+        stored, settings=settings, imports=imports, num_clients=num_clients
+    )
+    return request, given
+
+
+def _is_named_by_uplink(request: Request) -> bool:
+    """Return whether a request has only one row, to which an uplink adds another."""
+    return list(_build_experiment(request)[0].settings) == [""]
+
+
+def _build_experiment(request: Request) -> tuple[Experiment, dict[str, Any]]:
+    """Return the experiment with all rows and seeds, and the settings of all rows."""
+    settings = dict(request.settings)
+    experiment = replace(
+        EXPERIMENTS[request.experiment], seeds=tuple(settings.pop("seed"))
+    )
+    if experiment.takes_uplinks:
+        experiment = experiment.with_uplinks(settings.pop("uplink", ()))
+    options = {key: values for key, values in settings.items() if len(values) > 1}
+    overrides = {key: values[0] for key, values in settings.items() if len(values) == 1}
     if options:
         experiment = experiment.comparing(options, overrides.get("preset", "default"))
-    if found.seeds is not None:
-        first = overrides.pop("seed", 0)
-        experiment = replace(experiment, seeds=_seeds(first, found.seeds))
-    if found.resume and any(map(predates_auto, _read_configs(root))):
-        settings = {k: _read_as_before_auto(x) for k, x in experiment.settings.items()}
-        experiment = replace(experiment, settings=settings)
-        overrides = _read_as_before_auto(overrides)
-    runs = experiment.runs(overrides, found.num_clients)
-    if found.num_clients is None:
-        runs = _with_client_per_owner(runs)
+    return experiment, overrides
+
+
+def _list_runs(
+    request: Request, given: dict[str, list[Any]], found: argparse.Namespace, root: Path
+) -> Arguments | Export:
+    experiment, overrides = _build_experiment(request)
+    if found.resume:
+        configs = list(read_configs(root).values())
+        experiment, overrides = apply_earlier_defaults(experiment, overrides, configs)
+    with chdir(request.start_folder):
+        all_runs = experiment.runs(overrides, request.num_clients)
+    if request.num_clients is None:
+        all_runs = _with_client_per_owner(all_runs)
+    labels = complete_labels(all_runs)
+    only = _match_rows(found.only, labels)
+    if request.only or not request.num_runs:  # otherwise all rows were requested
+        request = replace(request, only=join_lists(request.only, only))
+    all_runs = [run for run in all_runs if _is_among(run, request.only)]
+    runs = [
+        run
+        for run in all_runs
+        if _is_among(run, only) and _has_values(run, experiment, given)
+    ]
+    if not runs:
+        raise SimulationError(
+            f"--only: no row has the given settings; choose from {'; '.join(labels)}."
+        )
+    runs, all_runs = (
+        [replace(run, setting=labels[run.setting]) for run in group]
+        for group in (runs, all_runs)
+    )
+    check(runs)
+    if found.write_app is not None:
+        return _read_export(found, runs, root)
+    _check_engine(all_runs, found)
+    share = found.num_gpus_per_client if found.engine == "flower" else 0.0
+    devices = dict.fromkeys(run.settings.device for run in runs)
+    return Arguments(
+        runs=runs,
+        compared=experiment.compared,
+        root=root,
+        engine=found.engine,
+        num_jobs=min(found.num_jobs, count_cores()),
+        placements={d: place_clients(d, share, found.ray_address) for d in devices},
+        ray_address=found.ray_address,
+        resume=found.resume,
+        request=replace(request, num_runs=len(all_runs)),
+        all_runs=all_runs,
+        note=experiment.select_note(runs),
+    )
+
+
+def _match_rows(names: Sequence[str], labels: Mapping[str, str]) -> list[str]:
+    """Return the rows that --only names, by their labels or the first part of those."""
+    rows: dict[str, str] = {}
+    for row, label in labels.items():
+        rows |= {label: row, split_label(label)[0]: split_label(row)[0]}
+    return [x if x in labels else choose(rows, x, "--only row") for x in names]
+
+
+def _is_among(run: Run, rows: Sequence[str]) -> bool:
+    return not rows or run.setting in rows or split_label(run.setting)[0] in rows
+
+
+def _has_values(
+    run: Run, experiment: Experiment, given: Mapping[str, list[Any]]
+) -> bool:
+    """Return whether the seed and the compared values of a run are among the given."""
+    own = {"seed": run.settings.seed, **experiment.options.get(run.setting, {})}
+    return all(value in given[key] for key, value in own.items() if key in given)
+
+
+def _check_engine(runs: Sequence[Run], found: argparse.Namespace) -> None:
+    """Reject runs that this command cannot execute."""
     if len(runs) > 1 and any(run.settings.checkpoint for run in runs):
         raise SimulationError(
             f"run config: a checkpoint belongs to one run, found {len(runs)} runs; "
             "select one setting and one seed, or omit checkpoint."
         )
-    check(runs)
-    if found.write_app is not None:
-        return _read_export(found, runs, root)
     if any(run.settings.partition == LOCAL for run in runs):
         raise SimulationError(
             "run config: partition 'local' needs nodes with their own files, but all "
@@ -127,19 +235,6 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments | Export:
                 f"--ray-address needs --engine flower, found {found.engine}."
             )
         check_cluster(found.ray_address)
-    share = found.num_gpus_per_client if found.engine == "flower" else 0.0
-    devices = dict.fromkeys(run.settings.device for run in runs)
-    return Arguments(
-        runs=runs,
-        compared=experiment.compared,
-        root=root,
-        engine=found.engine,
-        num_jobs=min(found.num_jobs, count_cores()),
-        placements={d: place_clients(d, share, found.ray_address) for d in devices},
-        ray_address=found.ray_address,
-        resume=found.resume,
-        note=experiment.select_note(runs),
-    )
 
 
 def _read_export(found: argparse.Namespace, runs: Sequence[Run], out: Path) -> Export:
@@ -182,47 +277,6 @@ def _with_client_per_owner(runs: list[Run]) -> list[Run]:
     return [replace(run, num_clients=min(counts)) for run in runs] if counts else runs
 
 
-#: The defaults of all releases, by setting; the last one is the current default.
-_DEFAULTS = {
-    "uplink": (
-        "topk(fraction=0.1) >> natural()",
-        "waterfill(ratio=0.01)",
-        "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14))",
-        "waterfill(ratio=0.01, nmse=exponential(0.0003, 0.2, rounds=14), most=7000)",
-        AUTO,
-    ),
-    "downlink": ("identity()", AUTO),
-}
-
-
-def _with_original_defaults(experiment: Experiment, root: Path) -> Experiment:
-    """Apply the defaults of the release that started the run in a folder."""
-    configs = _read_configs(root)
-    begun = dict[str, str]()
-    for key, (*earlier, now) in _DEFAULTS.items():
-        found = {config["run_config"].get(key) for config in configs}
-        first = next((text for text in earlier if text in found), now)
-        if now not in found and first != now:
-            begun[key] = first
-    return replace(experiment, common=begun | {**experiment.common})
-
-
-def _read_configs(root: Path) -> list[dict[str, Any]]:
-    """Return the config.json of each run in a folder."""
-    found = (RunFolder(p.parent).read(p.name) for p in root.rglob("config.json"))
-    return [config for config in found if config]
-
-
-def _read_as_before_auto(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Give two values the meaning that they had before release 0.13."""
-    changed = dict(settings)
-    if changed.get("uplink") == DEFAULT_UPLINK:
-        changed["uplink"] = AUTO
-    if selects_default_downlink(changed.get("downlink")):
-        changed["downlink"] = DEFAULT_DOWNLINK
-    return changed
-
-
 def check(runs: Sequence[Run]) -> None:
     """Reject invalid settings before any run starts."""
     for run in runs:
@@ -237,152 +291,22 @@ def check(runs: Sequence[Run]) -> None:
             raise SimulationError(f"run config: {error}") from error
 
 
-def _format_epilog() -> str:
-    """List the experiments and the subcommands, with one line each."""
-    experiments = {name: x.description for name, x in EXPERIMENTS.items()}
-    commands = {name: x.description for name, x in COMMANDS.items()}
-    commands["PAPER"] = f"one of {', '.join(PAPERS)}"
-    tables = {
-        "experiments": experiments,
-        "subcommands, each with its own --help": commands,
-    }
-    width = max(map(len, experiments))
-    return "\n\n".join(
-        f"{title}:\n" + "\n".join(f"  {n:{width}}  {text}" for n, text in rows.items())
-        for title, rows in tables.items()
-    )
-
-
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
-        prog="fl-lowrank simulate",
-        description="Simulate federated learning with compressed communication in "
-        "Flower.\nRepeat a setting to compare its values: --uplink A --uplink B.",
-        epilog=_format_epilog(),
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument(
-        "experiment",
-        nargs="?",
-        default=_DEFAULT_EXPERIMENT,
-        help="one of the experiments that are listed below (default: %(default)s)",
-    )
-    jobs = (
-        "most parallel runs with --engine loopback; only as many start as fit on the "
-        "GPUs, and on the cores that this process may use"
-    )
-    add_folder_flags(parser, os.cpu_count() or 1, jobs)
-    parser.add_argument(
-        "--num-clients",
-        type=command.parse_int,
-        help="number of clients (default: set by the experiment, or with the natural "
-        "partition of your own dataset one for each owner)",
-    )
-    parser.add_argument(
-        "--seeds",
-        type=command.parse_int,
-        help="number of seeds per setting, counting up from --seed",
-    )
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY=VALUE",
-        help="set one of the settings below, or several separated by spaces",
-    )
-    parser.add_argument(
-        "--import",
-        action="append",
-        default=[],
-        metavar="MODULE",
-        help="import a module that defines custom compressors, so that --uplink can "
-        "name them; compressors of installed packages are found automatically",
-    )
-    parser.add_argument(
-        "--engine",
-        type=command.one_of(_ENGINES),
-        choices=_ENGINES,
-        default="flower",
-        help="flower: run with flwr run and Ray; loopback: run the same apps in one "
-        "process (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--num-gpus-per-client",
-        type=command.parse_float,
-        default=0.0,
-        help="fraction of a GPU that Ray reserves per client, e.g. 0.2 for five "
-        "clients per GPU (default: %(default)s, which spreads the clients over all "
-        "GPUs, with 2 GB of free memory for each)",
-    )
-    parser.add_argument(
-        "--ray-address",
-        default="",
-        metavar="HOST:PORT",
-        help="run the clients on the Ray cluster with this head; this machine must be "
-        "one of its nodes (default: start Ray on this machine)",
-    )
-    parser.add_argument(
-        "--write-app",
-        metavar="FOLDER",
-        help="train nothing, and write a Flower app with the settings of one run into "
-        "a new folder, for flwr run and deployments",
-    )
-    title = "Keys of the run config. Repeat a flag to compare its values."
-    add_flags(parser, title, Settings, action="append")
-    return parser
-
-
-def _import(module: str) -> None:
+def _import(module: str, start_folder: str) -> None:
     """Make a module's compressors available to spec strings in all processes."""
-    if os.getcwd() not in sys.path:  # only ``python -m`` adds the current folder
-        sys.path.append(os.getcwd())
+    for folder in start_folder, os.getcwd():  # only ``python -m`` adds the current one
+        extend_import_path(Path(folder))
     try:
         plugins.share_module(module)
-    except (ImportError, ValueError) as error:
+    except (ImportError, CompressionError) as error:
         raise SimulationError(f"--import {module}: {error}") from error
+    except Exception as error:
+        raise SimulationError(f"--import {module}: {describe_error(error)}.") from error
 
 
-def _settings(text: str) -> dict[str, Any]:
-    """Parse the KEY=VALUE pairs of one --set."""
-    found = {}
-    for part in _split(text):
-        name, equals, value = part.partition("=")
-        if not equals:
-            raise SimulationError(f"--set expects KEY=VALUE, found {part!r}.")
-        key = find_key(name)
-        found[key] = _converted(key, value)
-    return found
-
-
-def _converted(key: str, text: str) -> Any:
-    if key == "uplink" and is_auto(text):
-        return AUTO  # for the label; the settings hold the spec string
-    value = Settings.converted(key, text)
-    # Flower runs the app in a different working directory.
-    return str(Path(value).absolute()) if key == "checkpoint" and value else value
-
-
-def _split(text: str) -> list[str]:
-    """Split a --set value before each key that is outside parentheses."""
-    parts, begin = [], 0
-    for found in re.finditer(r"[,;\s]+([\w-]+)\s*=", text):
-        before = text[: found.start()]
-        outside = before.count("(") == before.count(")")
-        if begin < found.start() and outside and find(found[1], Settings.declared()):
-            parts.append(text[begin : found.start()])
-            begin = found.start(1)
-    return [*parts, text[begin:]]
-
-
-def _unique(values: Sequence[Any]) -> list[Any]:
-    """Remove duplicates, and keep the order."""
-    return [value for i, value in enumerate(values) if value not in values[:i]]
-
-
-def _seeds(first: int, count: int) -> tuple[int, ...]:
+def _seeds(first: int, count: int) -> list[int]:
     if not 1 <= count <= _MAX_SEEDS:
         raise SimulationError(
             f"--seeds must be from 1 to {_MAX_SEEDS}, found {count}; --seeds is the "
             "number of seeds, and --seed sets the first one."
         )
-    return tuple(range(first, first + count))
+    return list(range(first, first + count))

@@ -19,6 +19,7 @@ from ..errors import SimulationError
 
 #: Settings that may be overridden for all rows of a table, and are never compared.
 FREE = ("num-rounds", "evaluate-every", "seed")
+DEFAULT_OUT = "runs"
 
 
 def run_command(action: Callable[[], None]) -> int:
@@ -36,8 +37,10 @@ def run_command(action: Callable[[], None]) -> int:
         # Printed without rich, which would wrap the line.
         print(f"Error: {error}", file=sys.stderr)
         return 1
-    except KeyboardInterrupt:
+    except KeyboardInterrupt as interrupt:
         print("Interrupted; all child processes were stopped.", file=sys.stderr)
+        for note in getattr(interrupt, "__notes__", ()):
+            print(note, file=sys.stderr)
         return 130
     return 0
 
@@ -55,7 +58,7 @@ def add_folder_flags(parser: argparse.ArgumentParser, num_jobs: int, jobs: str) 
     )
     parser.add_argument(
         "--out",
-        default="runs",
+        default=DEFAULT_OUT,
         help="parent of the output folder (%(default)s)",
     )
     parser.add_argument(

@@ -8,13 +8,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fl_lowrank.compressors.plugins import MODULES
+from fl_lowrank.compressors.plugins import MODULES, list_shared_modules
 
+from ..config import SOURCE_KEYS
 from ..data import LOCAL
 from ..data.dataset import DATA_VARIABLE, data_folder
 from ..errors import SimulationError
 from ..experiments import Run
 from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_npz, is_source
+from ..storage.results import CHECKPOINT_FILE
 from .app_folder import write_app
 from .cluster import SHOW_GPUS
 from .gpus import gpu_share
@@ -57,14 +59,23 @@ def export_app(export: Export) -> str:
 
 
 def _list_instructions(export: Export) -> Iterator[str]:
-    run = export.run
-    sources = list(filter(is_source, (run.settings.dataset, run.settings.model)))
+    settings = export.run.settings
+    sources = list(filter(is_source, (getattr(settings, key) for key in SOURCE_KEYS)))
+    shared, server_only = [settings.model], [settings.strategy]
+    (server_only if settings.partition == LOCAL else shared).insert(0, settings.dataset)
+    yield from export.run.notes
     yield f"Wrote the Flower app {export.folder}; nothing was trained."
     yield "\nFlower installs nothing for this app. Each machine needs:"
     yield "  fl-lowrank with its extra 'simulations'"
-    modules = filter(None, os.environ.get(MODULES, "").split(","))
-    for need in dict.fromkeys(map(_describe_source, (*sources, *modules))):
-        yield f"  {need}"
+    needs = dict.fromkeys(
+        map(_describe_source, (*filter(is_source, shared), *list_shared_modules()))
+    )
+    yield from (f"  {need}" for need in needs)
+    for need in dict.fromkeys(map(_describe_source, filter(is_source, server_only))):
+        if need not in needs:
+            yield f"Only the server needs {need}"
+    if settings.partition == LOCAL:
+        yield "Each site keeps its own data, and needs none of the server's."
     yield "\nBefore Flower starts, apply these settings on each machine:"
     yield "  # Flower and Ray contact no other host."
     yield f"  test -e ~/{CLUSTER_CONFIG} || echo '{{}}' > ~/{CLUSTER_CONFIG}"
@@ -92,20 +103,24 @@ def _list_commands(export: Export) -> Iterator[str]:
         "evict": settings.evict,
     }
     command = shlex.join(["flwr", "run", str(export.folder)])
-    given = to_toml({key: value for key, value in config.items() if value})
-    flags = f"--stream --run-config {shlex.quote(given)}"
     node_config = f"partition-id (from 0), num-partitions={run.num_clients}"
     if settings.partition == LOCAL:
         node_config += ", and its own dataset"
-        yield "\nTo try the app in a simulation, where all clients have the same data:"
     else:
         yield "\nTo simulate the clients:"
-    yield f"  {command} {flags} --federation-config {shlex.quote(to_toml(federation))}"
-    yield "In a deployment, with the name of your SuperLink's connection:"
-    yield f"  {command} CONNECTION {flags}"
+        clients = f"--federation-config {shlex.quote(to_toml(federation))}"
+        yield f"  {command} {_format_flags(config)} {clients}"
+    config["checkpoint"] = settings.checkpoint or str(export.out / CHECKPOINT_FILE)
+    yield "\nIn a deployment, with the name of your SuperLink's connection:"
+    yield f"  {command} CONNECTION {_format_flags(config)}"
     yield f"  Each SuperNode's node config has: {node_config}."
     yield "Afterwards, on the server:"
     yield f"  fl-lowrank simulate report {shlex.quote(str(export.out))}"
+
+
+def _format_flags(config: dict[str, str]) -> str:
+    given = to_toml({key: value for key, value in config.items() if value})
+    return f"--stream --run-config {shlex.quote(given)}"
 
 
 def _describe_source(source: str) -> str:

@@ -8,9 +8,8 @@ from pathlib import Path
 from ..errors import SimulationError, strip_colours
 from ..local.devices import OUT_OF_MEMORY
 from ..messages.client_failures import ClientError
-from ..storage.results import RunFolder
+from ..storage.results import LOG_NAME, RunFolder
 
-LOG_NAME = "log.txt"
 #: Ray's message when its startup times out. The limit cannot be configured.
 _RAY_LATE = "node timed out during startup"
 _CLIENT_ERROR = re.compile(r"Received error in reply from node \d+: (.*)")

@@ -9,10 +9,9 @@ from pathlib import Path
 
 from ..errors import SimulationError
 from ..experiments import Run
-from ..storage.results import RunFolder
+from ..storage.results import LOG_NAME, RunFolder
 from .app_folder import write_app
 from .failures import (
-    LOG_NAME,
     RayTimeoutError,
     check_ray,
     last_line,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NamedTuple
@@ -14,8 +15,8 @@ from ..config import Settings
 from ..errors import SimulationError
 from ..experiments import Run
 from ..local.devices import set_visible_gpus
-from ..storage.results import RunFolder
-from .failures import LOG_NAME, raise_recorded_error
+from ..storage.results import LOG_NAME, RunFolder
+from .failures import raise_recorded_error
 from .gpus import Placement
 from .parallel import process_context
 from .progress import OnRound, RunMonitor
@@ -58,7 +59,7 @@ def run_in_parallel(
             while waiting and free:
                 (run, folder, on_round), gpu = waiting.pop(0), free.pop(0)
                 process = context.Process(
-                    target=run_in_process, args=(run, folder, gpu)
+                    target=run_in_process, args=(run, folder, gpu, dict(os.environ))
                 )
                 process.start()
                 monitor = RunMonitor(folder, on_round)
@@ -79,8 +80,16 @@ def run_in_parallel(
             job.process.join()
 
 
-def run_in_process(run: Run, folder: Path, gpu: str | None = None) -> None:
+def run_in_process(
+    run: Run,
+    folder: Path,
+    gpu: str | None = None,
+    environment: Mapping[str, str] | None = None,
+) -> None:
     """Execute one run over the loopback grid, with its output sent to its log."""
+    if environment is not None:  # the fork server may stem from an earlier command
+        os.environ.clear()
+        os.environ.update(environment)
     redirect_output(folder / LOG_NAME)
     if gpu is not None:
         set_visible_gpus([gpu])

@@ -14,6 +14,8 @@ import fl_lowrank
 
 #: The folder from which this process has imported fl-lowrank.
 IMPORT_FOLDER = Path(fl_lowrank.__file__).resolve().parents[1]
+#: In a clone, the simulations are next to the package, and not inside it.
+IS_CLONE = Path(__file__).resolve().parents[2] == IMPORT_FOLDER
 #: A Unix socket's path may have 103 bytes, of which Ray needs 72 below its folder.
 _LONGEST_SOCKET_FOLDER = 31
 _SHORT_PARENTS = ("/tmp", "/var/tmp", "/dev/shm")

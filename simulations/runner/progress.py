@@ -9,6 +9,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from ..report.tables import format_megabytes
 from ..storage.results import Round, RunFolder
 
 OnRound = Callable[[Round], None]
@@ -88,7 +89,7 @@ class RunDisplay:
         self._loss = entry.get("loss", self._loss)
         numbers = (
             f"accuracy {self._accuracy:.3f}  loss {self._loss:.3f}  uplink "
-            f"{self._bytes_up / 1e6:.2f} MB"
+            f"{format_megabytes(self._bytes_up)} MB"
         )
         self._progress.update(self._task, completed=number, numbers=numbers)
         every = max(1, self._num_rounds // _LINES_WITHOUT_TERMINAL)

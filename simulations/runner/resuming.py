@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
 from fl_lowrank.defaults import AUTO
+from fl_lowrank.errors import CompressionError
+from fl_lowrank.strategies.checkpoint.files import read_checkpoint
 
 from ..config import Settings
 from ..errors import SimulationError
+from ..experiments import Run
+from ..server.server_data import has_task
 from ..settings.sources import is_source
-from ..storage.results import FORM, RunFolder, changed_settings, stored_settings
+from ..storage.results import (
+    DISCARDED_WARNING,
+    FORM,
+    RunFolder,
+    changed_settings,
+    discarded_samples,
+    divides_classes,
+    read_configs,
+    stored_settings,
+)
 from .command import check_unused
 
 AnyRun = TypeVar("AnyRun")
@@ -62,14 +75,14 @@ class RequestedRun:
                 f"{found} holds a single run, which cannot share its folder with "
                 f"{self.folder}: choose another --name."
             )
-        free = set()
-        if found == self.folder and self.has_checkpoint():
-            free.add("num-rounds")  # it may be trained longer
+        free, wanted = set(), self.settings
+        is_longer = wanted.get("num-rounds", 0) > settings.get("num-rounds", 0)
+        if is_longer or (found == self.folder and self.has_checkpoint()):
+            free.add("num-rounds")
         if found != self.folder:
             free.add("seed")
             if found.parent != self.folder.parent:
                 free.update(compared)
-        wanted = self.settings
         other = [
             f"{key} ({settings[key]!r}, now {wanted[key]!r})"
             for key in changed_settings(settings, wanted)
@@ -87,12 +100,10 @@ def with_stored_form(settings: Settings, root: Path) -> Settings:
     if settings.samples != AUTO or not is_source(settings.dataset):
         return settings
     row = Path(settings.out).parent
-    folders = sorted(path.parent for path in root.rglob("config.json"))
-    for folder in sorted(folders, key=lambda folder: folder.parent != row):
-        stored = stored_settings(RunFolder(folder).read("config.json") or {})
-        task = stored.get("dataset"), stored.get("model")
-        if task == (settings.dataset, settings.model):
-            return replace(settings, samples=stored[FORM])
+    configs = read_configs(root)
+    for folder in sorted(configs, key=lambda folder: folder.parent != row):
+        if has_task(configs[folder], settings):
+            return replace(settings, samples=stored_settings(configs[folder])[FORM])
     return settings
 
 
@@ -132,6 +143,7 @@ def incomplete(
         for _, asked in runs:
             asked.check_comparable(path.parent, settings, compared)
     left = [(run, asked) for run, asked in runs if not asked.is_complete()]
+    _check_partitions([asked for _, asked in left], root)
     for _, asked in left:
         folder = RunFolder(asked.folder)
         # A run with a checkpoint resumes from it, and appends to its files.
@@ -140,6 +152,51 @@ def incomplete(
         else:
             folder.clear()
     return [run for run, _ in left]
+
+
+def _check_partitions(left: Sequence[RequestedRun], root: Path) -> None:
+    """Refuse to mix today's pathological partition with the one before release 0.17."""
+    if not any(divides_classes(x.settings) and x.folder != root for x in left):
+        return
+    for folder, config in read_configs(root).items():
+        if any(map(discarded_samples, [config, *config.get("earlier", ())])):
+            raise SimulationError(
+                f"{folder} holds a run from before release 0.17, whose partition "
+                "'pathological' left samples unused, and cannot be compared with new "
+                "runs: choose another --name."
+            )
+
+
+def move_single_run(
+    runs: Sequence[RequestedRun],
+    root: Path,
+    read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
+) -> None:
+    """Move a single run into its folder in a comparison, if it is one of the `runs`."""
+    settings = _settings_in(RunFolder(root), read)
+    for asked in runs:
+        if set(changed_settings(settings, asked.settings)) <= {"num-rounds"}:
+            asked.check_comparable(asked.folder, settings, ())
+            _check_partitions(runs, root)
+            RunFolder(root).move_to(asked.folder)
+            return
+
+
+def describe_resume(run: Run, title: str) -> Iterator[str]:
+    """Say in which round an incomplete run continues, and warn of a new partition."""
+    checkpoint, num_done = Path(run.settings.checkpoint), 0
+    if checkpoint.is_file():
+        try:
+            num_done = read_checkpoint("resume", checkpoint, "book")["progress"][
+                "round"
+            ]
+        except CompressionError as error:
+            raise SimulationError(str(error)) from error
+    total = run.settings.num_rounds
+    verb = "continues" if num_done else "has no checkpoint, and starts again"
+    yield f"{title} {verb} in round {min(num_done + 1, total)} of {total}."
+    if discarded_samples(RunFolder(Path(run.settings.out)).read("config.json") or {}):
+        yield f"Warning: {DISCARDED_WARNING}"
 
 
 def _settings_in(

@@ -11,7 +11,9 @@ from ..config import Settings
 from ..data import Dataset
 from ..data.custom import CONVERTED, UNCHANGED, CustomDataset
 from ..errors import SimulationError
+from ..local.augmentation import check_augmentation
 from ..messages.task_spec import TaskSpec
+from ..models.state import count_bytes
 from ..settings.sources import is_source
 from .server_data import load_server_data
 from .trial import ResourceError, Trial, try_form
@@ -19,11 +21,12 @@ from .trial import ResourceError, Trial, try_form
 
 @dataclass(frozen=True)
 class Decision:
-    """The spec of a run, the model's number of logits, and a warning about the form."""
+    """The spec of a run, its model's logits and size, and a warning about the form."""
 
     spec: TaskSpec
     num_logits: int
     warning: str = ""
+    model_bytes: int = 0
 
 
 def check_task(settings: Settings, decision: Decision | None = None) -> Iterator[str]:
@@ -34,6 +37,7 @@ def check_task(settings: Settings, decision: Decision | None = None) -> Iterator
     is_new = decision is None
     decision = decision or decide_task(settings)
     spec, num_classes = decision.spec, len(decision.spec.labels)
+    check_augmentation(settings.augment, spec.shape)
     if is_source(settings.dataset):
         data = load_server_data(replace(settings, train_samples=0))
         assert isinstance(data, CustomDataset)
@@ -63,7 +67,9 @@ def decide_task(settings: Settings) -> Decision:
     data = load_server_data(settings)
     form = CONVERTED if settings.samples == AUTO else settings.samples
     if not is_source(settings.dataset) and not is_source(settings.model):
-        return Decision(TaskSpec.of(data, form), data.num_classes)
+        spec = TaskSpec.of(data, form)
+        size = count_bytes(spec.build_model(settings))
+        return Decision(spec, data.num_classes, model_bytes=size)
     warning = ""
     if not isinstance(data, CustomDataset) or not is_source(settings.model):
         trial = try_form(settings, data, form)
@@ -71,7 +77,7 @@ def decide_task(settings: Settings) -> Decision:
         trial, warning = _try_both_forms(settings, data)
     else:
         trial = _try_or_advise(settings, data, form)
-    return Decision(trial.spec, trial.logits[-1].shape[1], warning)
+    return Decision(trial.spec, trial.logits[-1].shape[1], warning, trial.model_bytes)
 
 
 def _try_both_forms(settings: Settings, data: CustomDataset) -> tuple[Trial, str]:

@@ -9,15 +9,17 @@ from pathlib import Path
 from flwr.app import ArrayRecord, MetricRecord
 from torch import Tensor, nn
 
+from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.strategies import Ledger
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint, read_progress
 from fl_lowrank.tools.testing import TimedGrid
 
 from ..config import Settings
 from ..data import TEXTS
-from ..local.training import compute_scores, select_server_device
+from ..local.training import Scores, compute_scores, select_server_device
 from ..models.state import load_state
-from ..storage.results import Round, RunFolder
+from ..storage.client_state import count_lost_states
+from ..storage.results import LOST_STATE, Round, RunFolder
 from .strategy import Annealed
 
 
@@ -36,12 +38,18 @@ class StoredProgress:
     evaluations : dict[int, MetricRecord]
         Accuracy and loss of the global model, by round. The last round is missing,
         because the checkpoint is written before the evaluation.
+    run_id : str
+        The ID under which clients store their state.
+    clients : tuple of str
+        The keys of the clients that have a residual or a reference.
     """
 
     round: int
     arrays: ArrayRecord
     ledger: Ledger
     evaluations: dict[int, MetricRecord]
+    run_id: str = ""
+    clients: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, checkpoint: Path, initial: ArrayRecord) -> StoredProgress:
@@ -51,11 +59,17 @@ class StoredProgress:
         """
         state = read_checkpoint("Compressed", checkpoint, "book")
         progress = read_progress("Compressed", checkpoint, state, initial)
+        ledger = Ledger.resumed(state["ledger"])
+        clients = state["book"]["members"]  # which is empty without error feedback
+        if not clients and state["downlink"] is not None:
+            clients = ledger.clients
         return cls(
             progress.round,
             progress.arrays,
-            Ledger.resumed(state["ledger"]),
+            ledger,
             progress.result.evaluate_metrics_serverapp,
+            state["book"]["fid"],
+            tuple(clients),
         )
 
 
@@ -123,9 +137,24 @@ class RoundRecorder:
             if number == done.round and not measured:
                 measured = self._evaluate(number, done.arrays)
             lines[number] = {**done.ledger.round(number), **measured}
+        if done.round:
+            self._amend_last_line(lines[done.round], done)
         self._resumed_round = done.round
         kept = [lines[number] for number in sorted(lines) if number <= done.round]
         self._folder.write_rounds(kept)
+
+    def _amend_last_line(self, line: Round, done: StoredProgress) -> None:
+        """Note lost client state, and drop a final evaluation that no longer is one."""
+        settings = self._settings
+        if done.round >= settings.num_rounds:
+            return
+        if not settings.evaluates_after(done.round):  # it would enter the reported mean
+            for key in Scores._fields:
+                line.pop(key, None)
+        if is_deployed():  # the state is on other machines
+            return
+        if count := count_lost_states(settings, done.run_id, done.clients):
+            line[LOST_STATE] = count
 
     def _evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord:
         if not self._settings.evaluates_after(server_round):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import torch
+from torch import nn
 
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint
@@ -15,7 +18,7 @@ from ..config import Settings
 from ..data import LOCAL, Dataset, hash_dataset, load_unconverted
 from ..data.custom import CONVERTED, CustomDataset, Role
 from ..settings.sources import is_source
-from ..storage.results import FORM, RunFolder, stored_settings
+from ..storage.results import FORM, RunFolder, read_configs, stored_settings
 
 
 def load_server_data(settings: Settings) -> Dataset:
@@ -52,6 +55,28 @@ def with_original_form(settings: Settings, folder: RunFolder) -> Settings:
     return settings
 
 
+def began_with_other_shapes(settings: Settings, model: nn.Module) -> bool:
+    """Return whether a run's checkpoint or comparison has this model in other shapes.
+
+    Before release 0.17, two classes replaced a default of ``num_classes=1``.
+    """
+    stored: list[dict[str, list[int]]] = []
+    if Path(settings.checkpoint).is_file():
+        state = read_checkpoint("Compressed", Path(settings.checkpoint), "book")
+        stored = [{k: list(x.shape) for k, x in state["progress"]["arrays"].items()}]
+    elif root := RunFolder(Path(settings.out)).find_comparison():
+        configs = read_configs(root).values()
+        stored = [
+            x["arrays"] for x in configs if "arrays" in x and has_task(x, settings)
+        ]
+    state = model.state_dict()
+    return any(
+        name in state and list(state[name].shape) != shape
+        for shapes in stored
+        for name, shape in shapes.items()
+    )
+
+
 def _predates_forms(checkpoint: Path) -> bool:
     """Return whether a checkpoint exists, and its run began before release 0.16.
 
@@ -63,3 +88,10 @@ def _predates_forms(checkpoint: Path) -> bool:
     result = TrainingProgress.from_state_dict(state["progress"]).result
     first = result.evaluate_metrics_serverapp.get(0)
     return first is not None and "balanced_accuracy" not in first
+
+
+def has_task(config: Mapping[str, Any], settings: Settings) -> bool:
+    """Return whether a config.json has the dataset and the model of a run."""
+    stored = config["run_config"]
+    task = stored.get("dataset"), stored.get("model")
+    return task == (settings.dataset, settings.model)

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedProx
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedProx, Strategy
 
 from fl_lowrank.feedback_state.create import MemoryMode
 from fl_lowrank.research.moments.settings import COMPACT
@@ -16,7 +16,9 @@ from fl_lowrank.strategies import Compressed, DiLoCo, FedBuff, Moments
 
 from ..config import Settings
 from ..messages.device_reports import read_devices
+from ..settings.sources import is_source
 from .array_sizes import array_sizes
+from .custom_strategy import build_custom_strategy
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,7 @@ class Annealed(Compressed):
         The requested updates that were missing or rejected; the reader may reset it.
     """
 
-    def __init__(self, inner: FedAvg, settings: Settings, **options: Any) -> None:
+    def __init__(self, inner: Strategy, settings: Settings, **options: Any) -> None:
         super().__init__(inner, **options)
         self.array_bytes: dict[str, int] = {}
         self.devices: set[str] = set()
@@ -107,6 +109,7 @@ class Annealed(Compressed):
     ) -> Iterable[Message]:
         """Ask nodes to train with the round's learning rate."""
         config["lr"] = self._settings.lr_in(server_round)
+        config["server-round"] = server_round  # a user's strategy may not send it
         self._model = arrays
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.num_lost += len(messages)  # until usable updates arrive
@@ -126,30 +129,36 @@ class Annealed(Compressed):
         return aggregated
 
 
-def build_strategy(settings: Settings) -> Annealed:
-    """Build the strategy that a run config specifies.
-
-    With uplink `none`, the wrapper only counts bytes.
-    """
+def _build_inner(settings: Settings) -> Strategy:
     options: dict[str, Any] = {
         "fraction_evaluate": settings.fraction_evaluate if settings.held_out else 0.0,
         "min_evaluate_nodes": 1,
         "min_available_nodes": 1,
     }
-    known = STRATEGIES[settings.strategy]
-    if known.make is AnnealedBuffer:
+    if settings.strategy == "fedbuff":
         options["settings"] = settings
     else:
         options |= {"fraction_train": settings.fraction_train, "min_train_nodes": 1}
+    if is_source(settings.strategy):
+        return build_custom_strategy(settings, options)
+    known = STRATEGIES[settings.strategy]
     options |= known.constants
     if known.make is FedProx:
         options["proximal_mu"] = settings.proximal_mu
     if known.lr_name is not None:
         options[known.lr_name] = settings.server_lr
+    return known.make(**options)
+
+
+def build_strategy(settings: Settings) -> Annealed:
+    """Build the strategy that a run config specifies.
+
+    With uplink `none`, the wrapper only counts bytes.
+    """
     # FedBuff without an uplink compressor runs as in plain Flower, with no checkpoint.
     is_plain = settings.strategy == "fedbuff" and settings.uplink == "none"
     return Annealed(
-        known.make(**options),
+        _build_inner(settings),
         settings,
         uplink=settings.uplink,
         feedback=settings.feedback,
@@ -161,5 +170,4 @@ def build_strategy(settings: Settings) -> Annealed:
         evict_after=settings.evict_after or None,
         max_norm=settings.max_norm or None,
         moments=MOMENTS[settings.moments],
-        replays=True,  # configure_train only sets the learning rate
     )

@@ -19,7 +19,9 @@ from ..local.seeding import seed_generators
 from ..local.training import select_server_device
 from ..messages.task_spec import TaskSpec
 from ..models.outputs import call_model, has_one_output, returns_probability, to_logits
+from ..models.state import count_bytes
 from ..settings.sources import describe_error, explain_errors
+from .server_data import began_with_other_shapes
 
 #: BatchNorm's error for one sample with a 1 x 1 feature map, as in a ResNet on digits.
 _SINGLE_VALUE = "Expected more than 1 value per channel"
@@ -35,6 +37,7 @@ class Trial:
 
     spec: TaskSpec
     logits: tuple[Tensor, ...]
+    model_bytes: int = 0
 
     def has_same_outputs(self, other: Trial) -> bool:
         """Return whether two trials have the same logits, except for rounding."""
@@ -82,6 +85,9 @@ def _try_on_device(
 ) -> Trial:
     spec = TaskSpec.of(data, form)
     model = spec.build_model(settings)
+    if data.num_classes == 2 and began_with_other_shapes(settings, model):
+        spec = replace(spec, keeps_one_output=False)
+        model = spec.build_model(settings)
     size, outputs, modes = settings.batch_size, [], []
     # Two sizes, so that the batch axis cannot pass for another axis of that length.
     test_indices = torch.arange(size - 1 if size > 2 else size) % len(data.test_y)
@@ -106,7 +112,8 @@ def _try_on_device(
             if has_one_output(output, len(x)) and returns_probability(model, x):
                 modes.append(is_training)
         ArrayRecord(model.state_dict())  # Flower cannot send every state
-    return Trial(replace(spec, probability_modes=tuple(modes)), tuple(outputs))
+    spec = replace(spec, probability_modes=tuple(modes))
+    return Trial(spec, tuple(outputs), count_bytes(model))
 
 
 @contextmanager

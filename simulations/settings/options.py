@@ -145,12 +145,17 @@ class Options:
 
 
 def add_flags(
-    parser: argparse.ArgumentParser, title: str, settings: type[Options], **more: Any
+    parser: argparse.ArgumentParser,
+    title: str,
+    settings: type[Options],
+    keys: Collection[str] = (),
+    **more: Any,
 ) -> None:
-    """Add a flag for each option except `out`, which the commands set per run."""
-    group = parser.add_argument_group("settings", title)
-    for key, one in settings.declared().items():
-        if key != _OUT:
+    """Add a group of flags: for `keys`, or else for each option except `out`."""
+    group = parser.add_argument_group(title)
+    for key in keys or settings.declared():
+        if key != _OUT:  # which the commands set per run
+            one = settings.declared()[key]
             description = one.help
             if one.choices:
                 start = "Built in are" if one.allows_source else "One of"

@@ -1,25 +1,24 @@
-"""Locate, import and run the source of a custom dataset or model.
+"""Locate, import and run the source of a custom dataset, model or strategy.
 
 A *source* is written as ``module:name``, ``file.py:name`` or ``file.npz``.
 """
 
 from __future__ import annotations
 
-import functools
-import hashlib
 import os
-import sys
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import chdir, contextmanager, suppress
-from importlib import import_module, util
+from contextlib import AbstractContextManager, chdir, contextmanager
+from importlib import import_module
 from pathlib import Path
 from sysconfig import get_path
-from types import ModuleType
 from typing import Any
+
+from fl_lowrank.runtime.user_modules import extend_import_path, import_file
 
 from ..errors import SimulationError
 from ..local.seeding import seed_generators
+from .environment import set_variable
 
 #: Tells Flower's processes in which folder the user has started the command.
 START_FOLDER_VARIABLE = "FL_LOWRANK_START_FOLDER"
@@ -58,14 +57,9 @@ def _split(source: str) -> tuple[str, str]:
     return source, ""
 
 
-@contextmanager
-def share_start_folder() -> Iterator[None]:
-    """Run the user's code in the current folder, also in child processes."""
-    os.environ[START_FOLDER_VARIABLE] = os.getcwd()
-    try:
-        yield
-    finally:
-        del os.environ[START_FOLDER_VARIABLE]
+def share_start_folder(folder: str = "") -> AbstractContextManager[None]:
+    """Run the user's code in a folder, by default this one, also in child processes."""
+    return set_variable(START_FOLDER_VARIABLE, folder or os.getcwd())
 
 
 @contextmanager
@@ -76,7 +70,7 @@ def open_source(setting: str, source: str, seed: int) -> Iterator[Callable[..., 
     same result. Its exceptions are explained as in `explain_errors`.
     """
     with explain_errors(setting, source), chdir(_choose_folder(source)):
-        _extend_import_path(Path.cwd())
+        extend_import_path(Path.cwd())
         # Seeded separately, since only a process's first import runs the module.
         with seed_generators(0):
             function = _import_callable(source)
@@ -127,12 +121,6 @@ def _choose_folder(source: str) -> Path:
     return require_file(source).parent if path and path.is_absolute() else Path.cwd()
 
 
-def _extend_import_path(folder: Path) -> None:
-    # At the end, so that the user's files hide no installed package.
-    if str(folder) not in sys.path:
-        sys.path.append(str(folder))
-
-
 def _import_callable(source: str) -> Callable[..., Any]:
     location, name = _split(source)
     if not location or not all(part.isidentifier() for part in name.split(".")):
@@ -142,7 +130,7 @@ def _import_callable(source: str) -> Callable[..., Any]:
         )
     found: Any
     if find_file(source):
-        found = _import_file(require_file(source).resolve())
+        found = import_file(require_file(source).resolve())
     else:
         found = import_module(location)
     for part in name.split("."):
@@ -155,25 +143,3 @@ def _import_callable(source: str) -> Callable[..., Any]:
             "function that returns it."
         )
     return found
-
-
-@functools.cache
-def _import_file(path: Path) -> ModuleType:
-    """Import a file, which may import the modules of its folder or package."""
-    root = next(p for p in path.parents if not (p / "__init__.py").is_file())
-    _extend_import_path(root)
-    _extend_import_path(path.parent)
-    name = ".".join(path.relative_to(root).with_suffix("").parts)
-    spec = None
-    with suppress(ModuleNotFoundError):
-        spec = util.find_spec(name)
-    if spec and spec.origin and Path(spec.origin).resolve() == path:
-        return import_module(name)
-    # Another module has the file's name.
-    name = f"source_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
-    spec = util.spec_from_file_location(name, path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = sys.modules[name] = util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module

@@ -30,6 +30,7 @@ import fl_lowrank
 from fl_lowrank.defaults import AUTO, DEFAULT_UPLINK
 from fl_lowrank.runtime.system import retry_while_in_use
 
+from ..config import ADDED_KEYS
 from ..data.custom import CONVERTED
 from ..errors import SimulationError
 
@@ -40,6 +41,8 @@ _NAMES = "settings.json"
 _ROUNDS = "rounds.jsonl"
 _TIME = "time.json"
 MODEL_FILE = "model.pt"
+CHECKPOINT_FILE = "run.ckpt"
+LOG_NAME = "log.txt"
 _FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json", MODEL_FILE)
 
 #: Settings that say where a run takes place; they affect results only by rounding.
@@ -50,6 +53,15 @@ DURATION_SETTINGS = frozenset({"num-rounds", "evaluate-every", "timeout", "evict
 DATA_HASH = "data_hash"
 #: The key of the samples' form in config.json. The setting of that name may be auto.
 FORM = "samples"
+#: The key in config.json that says how to use model.pt.
+TASK = "task"
+#: The key in rounds.jsonl of the clients that had no state at a resume after the round.
+LOST_STATE = "num_lost_states"
+DISCARDED_WARNING = (
+    "this run began before release 0.17, whose partition 'pathological' is the first "
+    "to use all samples. The remaining rounds train on other samples than the earlier "
+    "ones, so start a new run for a result that can be repeated."
+)
 
 Round = dict[str, Any]
 
@@ -88,6 +100,7 @@ class RunFolder:
         arrays: Mapping[str, Sequence[int]] | None = None,
         data_hash: str | None = None,
         form: str | None = None,
+        task: Mapping[str, Any] | None = None,
     ) -> None:
         """Write config.json and partition.json before the first round.
 
@@ -113,12 +126,14 @@ class RunFolder:
             config[DATA_HASH] = data_hash
         if form is not None:
             config[FORM] = form
+        if task is not None:
+            config[TASK] = task
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
         if first_round is not None:
             config |= self._settings_history(config, partition, first_round)
-        self._write("config.json", config)
-        self._write("partition.json", partition)
+        self.write("config.json", config)
+        self.write("partition.json", partition)
         self.clear_error()
 
     def _settings_history(
@@ -131,6 +146,7 @@ class RunFolder:
         known = self.read("partition.json") or {}
         before["num_clients"] = known.get("num_clients")
         before.pop("arrays", None)  # resuming cannot change the model's shapes
+        before.pop(TASK, None)
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)
         others = before["num_clients"] != partition.get("num_clients")
         changes = changed_settings(stored_settings(before), stored_settings(config))
@@ -162,8 +178,7 @@ class RunFolder:
         """Save a model's state dict for the CPU, unless the run is one of several."""
         if self.path is None:
             return
-        row = self.path.parent
-        if self.path.name.startswith("seed-") and (row.parent / _NAMES).is_file():
+        if self.find_comparison() and not (self.path / CHECKPOINT_FILE).exists():
             return
         state = model.state_dict()  # with the metadata that `load_state_dict` reads
         for name, x in state.items():
@@ -171,6 +186,22 @@ class RunFolder:
         new = self.path / f"{MODEL_FILE}.new"
         torch.save(state, new)
         retry_while_in_use(partial(new.replace, self.path / MODEL_FILE))
+
+    def find_comparison(self) -> Path | None:
+        """Return the root folder of the comparison that the run is part of, if any."""
+        if self.path is None or not self.path.name.startswith("seed-"):
+            return None
+        root = self.path.parent.parent
+        return root if (root / _NAMES).is_file() else None
+
+    def move_to(self, target: Path) -> None:
+        """Move the run's files into another folder, and config.json last."""
+        assert self.path is not None
+        target.mkdir(parents=True, exist_ok=True)
+        checkpoint = CHECKPOINT_FILE, f"{CHECKPOINT_FILE}.references"
+        for name in (*checkpoint, LOG_NAME, *reversed(_FILES)):
+            with suppress(FileNotFoundError):
+                (self.path / name).rename(target / name)
 
     def _is_truncated(self) -> bool:
         """Return whether the last line is incomplete, as after a killed process."""
@@ -192,11 +223,11 @@ class RunFolder:
 
     def write_error(self, error: Exception) -> None:
         """Record the exception that ended the run in error.json."""
-        self._write("error.json", {"type": type(error).__name__, "message": str(error)})
+        self.write("error.json", {"type": type(error).__name__, "message": str(error)})
 
     def add_wall_seconds(self, seconds: float) -> None:
         """Record how long the run took; the parts of a resumed run add up."""
-        self._write(_TIME, {"wall_seconds": self.read_wall_seconds() + seconds})
+        self.write(_TIME, {"wall_seconds": self.read_wall_seconds() + seconds})
 
     def read_wall_seconds(self) -> float:
         """Read the run's wall time, including its start; 0 if it is unknown."""
@@ -224,7 +255,8 @@ class RunFolder:
             for key, least in last.items()
         )
 
-    def _write(self, name: str, content: dict[str, Any]) -> None:
+    def write(self, name: str, content: dict[str, Any]) -> None:
+        """Write one of the JSON files."""
         self._replace(name, json.dumps(content, indent=2) + "\n")
 
     def _replace(self, name: str, text: str) -> None:
@@ -235,14 +267,36 @@ class RunFolder:
             retry_while_in_use(partial(new.replace, self.path / name))
 
 
+def read_configs(root: Path) -> dict[Path, dict[str, Any]]:
+    """Return the config.json of each run below a folder, by the run's folder."""
+    paths = sorted(root.rglob("config.json"))
+    return {p.parent: x for p in paths if (x := RunFolder(p.parent).read(p.name))}
+
+
+def _predates(config: Mapping[str, Any], minor: int) -> bool:
+    """Return whether a config.json is from before release 0.`minor`."""
+    found = re.match(r"0\.(\d+)", config.get("versions", {}).get("fl-lowrank", "0.1"))
+    return found is not None and int(found[1]) < minor
+
+
+def divides_classes(run_config: Mapping[str, Any]) -> bool:
+    """Return whether a run has the pathological partition with unequal sizes."""
+    is_pathological = run_config.get("partition") == "pathological"
+    return is_pathological and run_config.get("size-skew") != 0
+
+
+def discarded_samples(config: Mapping[str, Any]) -> bool:
+    """Return whether a config.json's partition discarded samples, as before 0.17."""
+    return divides_classes(config.get("run_config", {})) and _predates(config, 17)
+
+
 def predates_auto(config: Mapping[str, Any]) -> bool:
     """Return whether a config.json is from before release 0.13.
 
     Those releases stored ``auto`` as the default's spec string, which therefore
     selected the preset.
     """
-    version = config.get("versions", {}).get("fl-lowrank", "0.1")
-    return re.match(r"0\.(\d|1[0-2])\b", version) is not None
+    return _predates(config, 13)
 
 
 def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
@@ -256,7 +310,9 @@ def _upgrade_config(config: dict[str, Any]) -> dict[str, Any]:
 
 def stored_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the run config of a config.json, with the data's form and any hash."""
-    settings = dict(config["run_config"])
+    settings: dict[str, Any] = ADDED_KEYS | config["run_config"]
+    if divides_classes(settings):
+        settings["samples in use"] = "some" if discarded_samples(config) else "all"
     settings[FORM] = config.get(FORM, CONVERTED)
     if DATA_HASH in config:
         settings[DATA_HASH] = config[DATA_HASH]

@@ -8,7 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
+import torch
 from PIL import Image
 from sklearn.datasets import load_digits, load_wine
 
@@ -19,7 +21,7 @@ from tests.support import simulation_runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "own-data.md").read_text("utf-8")
 NPZ, TABLE, IMAGES, SITES = re.findall(
-    r"```python\n(.*?)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
+    r"```python\n([^`]*)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
 )
 
 
@@ -83,10 +85,38 @@ def test_a_recipe_learns(prepare, num_clients, tmp_path):
 
 
 @pytest.mark.ci
-def test_the_first_command_reaches_the_stated_accuracy(tmp_path):
-    (run,) = read_arguments(prepare_npz()).runs
-    train_over_loopback(run.num_clients, replace(run.settings, out=str(tmp_path)))
-    assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.9
+def test_the_first_command_reaches_the_stated_accuracy(capsys):
+    arguments = read_arguments(prepare_npz())
+    (run,), root = arguments.runs, arguments.root
+    train_over_loopback(run.num_clients, replace(run.settings, out=str(root)))
+    assert RunFolder(root).read_rounds()[-1]["accuracy"] > 0.9
+    Path("digits.npz").unlink()
+    exec(re.search(r"```python\n(import json[^`]*)", PAGE)[1], {})
+    w1, b1, w2, b2 = (x.numpy() for x in torch.load(root / "model.pt").values())
+    logits = (load_digits().data[:5] / 16 @ w1.T + b1).clip(0) @ w2.T + b2
+    assert capsys.readouterr().out == f"{list(map(str, logits.argmax(axis=1)))}\n"
+
+
+def load_table(cell="", **columns):
+    values = [cell, *np.linspace(0, 5, 19)]
+    table = pd.DataFrame({"a": values, "label": ["x", "y"] * 10, **columns})
+    table.to_csv("table.csv", index=False)
+    exec(TABLE[0], recipe := {})
+    return [(x.tolist(), y) for part in recipe["load"]() for x, y in part]
+
+
+@pytest.mark.parametrize("cell", ["?", "#DIV/0!", "inf", "-inf", " "])
+def test_the_table_recipe_takes_a_marker_for_a_missing_number(cell):
+    assert load_table(cell) == load_table()
+    assert ([0.0], "x") in load_table(cell)
+
+
+@pytest.mark.parametrize(
+    "column", [range(20), [f"C-{i}" for i in range(20)], ["1,234", *[5] * 19]]
+)
+def test_the_table_recipe_names_a_column_that_it_cannot_use(column):
+    with pytest.raises(ValueError, match="'case'"):
+        load_table(case=column)
 
 
 @pytest.mark.slow(minutes=2)

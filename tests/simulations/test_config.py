@@ -88,7 +88,7 @@ def test_checkpoint_path_expands_the_home_folder() -> None:
         ({"seed": True}, "seed to be an integer, found True"),
         ({"lr": "0,1"}, "a comma between digits is ambiguous"),
         ({"uplink": False}, "uplink must be a string, found False"),
-        ({"dataset": "mnist"}, "unknown dataset 'mnist', choose one of digits"),
+        ({"dataset": "svhn"}, "unknown dataset 'svhn', choose one of digits"),
     ],
 )
 def test_errors_say_what_is_wrong(change: dict[str, object], message: str) -> None:

@@ -61,8 +61,8 @@ def test_a_limit_keeps_the_same_samples_and_the_test_set() -> None:
 
 
 def test_unknown_data_set_names_the_choices() -> None:
-    with pytest.raises(SimulationError, match=r"unknown dataset 'mnist'.*digits"):
-        load_dataset("mnist")
+    with pytest.raises(SimulationError, match=r"unknown dataset 'svhn'.*digits"):
+        load_dataset("svhn")
 
 
 #: Datasets that need no files.
@@ -243,6 +243,15 @@ def test_fashion_mnist_files_are_loaded_and_normalized(
     assert data.train_x.shape == data.test_x.shape == (12, 1, 28, 28)
     pixels = (data.train_x * 0.3530 + 0.2860) * 255
     assert np.array_equal(pixels.round().numpy()[:, 0].astype(np.uint8), images)
+
+
+@pytest.mark.parametrize("folder", ["mnist", "fl-lowrank/MNIST/raw"])
+def test_mnist_has_its_own_folders_and_statistics(folder, tmp_path, monkeypatch):
+    images = _write_fashion(tmp_path / folder)
+    monkeypatch.setenv(DATA_VARIABLE, str(tmp_path) if folder == "mnist" else "")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    expected = (images[:, None] / 255 - 0.1307) / 0.3081
+    np.testing.assert_allclose(DATASETS["mnist"]().train_x, expected, atol=1e-5)
 
 
 def test_truncated_idx_file_is_rejected(

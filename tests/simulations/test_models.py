@@ -41,8 +41,8 @@ def test_batch_norm_model_has_running_statistics() -> None:
 
 @pytest.mark.parametrize("name", [n for n in MODELS if "transformer" not in n])
 def test_forward_gives_one_logit_for_each_class(name: str) -> None:
-    model = build_model(name, (1, 12, 12), 7, seed=0)
-    assert model(torch.zeros(3, 1, 12, 12)).shape == (3, 7)
+    model = build_model(name, (1, 16, 20), 7, seed=0)
+    assert model(torch.zeros(3, 1, 16, 20)).shape == (3, 7)
 
 
 @pytest.mark.parametrize("name", ["resnet20", "resnet18"])
@@ -97,3 +97,10 @@ def test_unknown_model_names_the_choices() -> None:
 def test_convolutional_model_rejects_flat_inputs() -> None:
     with pytest.raises(SimulationError, match=r"expects images.*\(112,\)"):
         build_model("cnn", (112,), 2, seed=0)
+
+
+def test_lenet_has_the_size_of_flowers_quickstart() -> None:
+    model = build_model("lenet", (3, 32, 32), 10, seed=0)
+    assert sum(p.numel() for p in model.parameters()) == 62_006
+    with pytest.raises(SimulationError, match="at least 16 x 16 pixels, found 15 x 32"):
+        build_model("lenet", (3, 15, 32), 10, seed=0)

@@ -15,6 +15,7 @@ from simulations.data import (
 )
 from simulations.data.partition import MIN_PARTITION_SIZE, power_law_sizes
 from simulations.errors import SimulationError
+from simulations.server.partition_log import list_partition_notes
 
 NUM_CLIENTS = 20
 
@@ -44,13 +45,15 @@ def test_partitions_are_disjoint_and_reproducible(scheme: str) -> None:
     assert not all(map(np.array_equal, parts, other))
 
 
-@pytest.mark.parametrize("scheme", ["iid", "dirichlet"])
+@pytest.mark.parametrize(
+    "scheme", ["iid", "dirichlet", "pathological", "dirichlet-by-class"]
+)
 def test_partitions_cover_all_samples(scheme: str) -> None:
     parts = partition_dataset(_partitioning(scheme=scheme), NUM_CLIENTS)
     assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(1437))
 
 
-@pytest.mark.parametrize("scheme", PARTITIONS)
+@pytest.mark.parametrize("scheme", ["iid", "dirichlet"])
 def test_sizes_are_skewed(scheme: str) -> None:
     sizes = [
         len(part)
@@ -90,8 +93,8 @@ def test_too_many_clients_are_rejected() -> None:
 
 
 def test_unknown_partition_is_rejected() -> None:
-    with pytest.raises(SimulationError, match="unknown partition 'shards'"):
-        partition_dataset(_partitioning(scheme="shards"), NUM_CLIENTS)
+    with pytest.raises(SimulationError, match="unknown partition 'slices'"):
+        partition_dataset(_partitioning(scheme="slices"), NUM_CLIENTS)
 
 
 def test_statistics_report_sizes_and_label_entropy() -> None:
@@ -101,3 +104,45 @@ def test_statistics_report_sizes_and_label_entropy() -> None:
     assert (found["size_min"], found["size_median"], found["size_max"]) == (2, 3, 4)
     assert found["label_counts"] == [[1, 1], [1, 3]]
     assert found["label_entropy_bits_mean"] == pytest.approx((1 + 0.8112781) / 2)
+
+
+def _count_labels(num_clients, **changes):
+    parts = partition_dataset(_partitioning(**changes), num_clients)
+    labels = load_dataset("digits").train_y.numpy()
+    return np.array(partition_statistics(parts, labels, 10)["label_counts"])
+
+
+def test_pathological_divides_each_class_by_the_power_law():
+    counts = _count_labels(20, scheme="pathological", classes_per_client=1)
+    sizes = _count_labels(20, scheme="iid").sum(axis=1)
+    for column in counts.T:
+        spare, weights = column[column > 0] - MIN_PARTITION_SIZE, sizes[column > 0]
+        assert len(spare) == 2
+        assert spare == pytest.approx(spare.sum() * weights / weights.sum(), abs=1)
+
+
+@pytest.mark.parametrize("alpha", [0.01, 0.001])
+def test_a_tiny_alpha_gives_a_partition(alpha):
+    for seed in range(5):
+        counts = _count_labels(20, alpha=alpha, seed=seed)
+        plain = _count_labels(20, scheme="iid", seed=seed)
+        for axis in 0, 1:
+            assert counts.sum(axis).tolist() == plain.sum(axis).tolist()
+        assert np.median(counts.max(axis=1) / counts.sum(axis=1)) > 0.6
+
+
+def test_shards_are_equal_and_the_rest_is_named():
+    counts = _count_labels(20, scheme="shards")
+    assert set(counts.sum(axis=1)) == {2 * (1437 // 40)}
+    assert (counts > 0).sum(axis=1).max() <= 4  # a shard may span two classes
+    assert list(list_partition_notes(Settings(partition="shards"), 20)) == [
+        "Partition shards chooses its own sizes, so size-skew does not apply.",
+        "Partition shards leaves 37 of 1,437 samples unused.",
+    ]
+    assert not list(list_partition_notes(Settings(), 20))
+
+
+@pytest.mark.parametrize(("num_clients", "alpha"), [(100, 0.5), (20, 0.001)])
+def test_an_impossible_draw_by_class_names_the_alternative(num_clients, alpha):
+    with pytest.raises(SimulationError, match=r"^.*no draw.*--partition dirichlet\.$"):
+        _count_labels(num_clients, scheme="dirichlet-by-class", alpha=alpha)

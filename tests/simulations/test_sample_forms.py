@@ -80,7 +80,8 @@ def test_tensors_keep_their_axes_dtype_and_values(x, define, tmp_path):
     assert decide_task(settings).spec.form == "unchanged"
     batches.clear()
     train_over_loopback(2, replace(settings, samples="unchanged"))
-    assert {batch.dtype for batch in batches} == {x.dtype}
+    dtype = torch.int32 if x.dtype == torch.uint16 else x.dtype  # for PyTorch 2.6
+    assert {batch.dtype for batch in batches} == {dtype}
     assert max(map(len, batches)) == 8
     rows = x.tolist()
     assert all(row in rows for batch in batches for row in batch.tolist())
@@ -171,7 +172,7 @@ def test_a_run_records_its_model_and_balanced_accuracy(define, tmp_path, caplog)
     assert folder.read("config.json")["samples"] == "unchanged"
     partition = folder.read("partition.json")
     assert (partition["test_class_counts"], partition["num_held_out"]) == ([30, 10], 4)
-    assert "holds out a tenth" in caplog.text
+    assert "holds out 10%" in caplog.text
 
 
 def test_a_run_of_an_experiment_saves_no_model(tmp_path):

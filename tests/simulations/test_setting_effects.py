@@ -21,8 +21,6 @@ from simulations.runner.in_process import train_over_loopback
 from simulations.settings.task import TaskSettings
 from simulations.storage.results import RunFolder
 
-pytestmark = pytest.mark.filterwarnings("ignore:Classes.*NOT be used")
-
 NUM_CLIENTS = 3
 TASK = {"model": "logistic", "train_samples": 120}
 BASES = {
@@ -33,7 +31,14 @@ BASES = {
 }
 IMAGES = "tests.support.small_task:load_images"
 OWN_TASK = {"dataset": IMAGES, "model": "tests.support.small_task:Classifier"}
-PARTITIONS = "iid", "dirichlet", "pathological", "natural"
+PARTITIONS = (
+    "iid",
+    "dirichlet",
+    "pathological",
+    "natural",
+    "shards",
+    "dirichlet-by-class",
+)
 STRATEGIES = "fedavg", "fedavgm", "diloco", "fedadam", "fedbuff"
 MOMENTS = "reset", "local", "float32", "periodic", "compressed"
 TOPK = "topk(fraction=0.1)"
@@ -56,6 +61,8 @@ _COMMON_EFFECTS = [
     ("batch_size", (8, 4), "loss", {}),
     ("lr", (0.1, 0.05), "loss", {}),
     ("momentum", (0.0, 0.9), "loss", {}),
+    ("weight_decay", (0.0, 0.1), "loss", {}),
+    ("augment", ("none", "crop", "crop-flip"), "loss", {}),
     ("precision", ("float32", "bfloat16"), "loss", {"lr": 5.0}),
     ("evaluate_every", (1, 2), "loss", {}),
     ("seed", (0, 1), "loss", {}),
@@ -70,7 +77,11 @@ EFFECTS = {
         ("size_skew", (0.8, 0.0), "loss", {}),
         ("classes_per_client", (2, 3), "loss", {"partition": "pathological"}),
         ("seed", (0, 1), "label_entropy_bits_mean", {"partition": "iid"}),
+        ("classes_per_client", (2, 3), "loss", {"partition": "shards"}),
+        ("held_out", (0.1, 0.0, 0.5), "loss", {}),
+        ("held_out", (0.1, 0.0), "bytes_down_evaluate", {"fraction_evaluate": 1.0}),
         # Clients
+        ("proximal_mu", (0.01, 1.0), "loss", {"strategy": "fedprox"}),
         ("local_epochs", (1, 2), "loss", {}),
         ("local_steps", (0, 1, 2), "loss", {}),
         ("optimizer", ("sgd", "adamw"), "loss", {}),

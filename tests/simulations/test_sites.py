@@ -71,6 +71,24 @@ def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
         "test_class_counts": [20, 20, 20],
     }
     assert "differ from the server's" not in caplog.text
+    assert "Partition local" in caplog.text
+    assert "its own HTTP request" not in caplog.text
+
+
+def test_a_site_builds_the_initial_model_from_the_servers_spec(tmp_path):
+    server = write_file(tmp_path / "wide", [0, 1, 2], width=64)
+    site, sizes = write_file(tmp_path / "a", [1], width=64), {}
+    for how in "sent", "seed":
+        task = {"dataset": server, "model": "mlp", "out": str(tmp_path / how)}
+        run_sites(create_settings(tmp_path, initial_model=how, **task), site)
+        sizes[how] = RunFolder(tmp_path / how).read_rounds()[1]["bytes_down"]
+    assert sizes["seed"] < sizes["sent"] / 4
+
+
+def test_a_site_whose_file_is_sorted_trains_on_its_rare_class(tmp_path):
+    site = write_file(tmp_path / "a", [0] * 6 + [1] * 54)
+    _, y = load_site(create_settings(tmp_path), site)
+    assert set(y.tolist()) == {0, 1}
 
 
 def test_a_site_is_not_split_and_has_the_servers_scaling(tmp_path):

@@ -26,3 +26,13 @@ class Classifier(nn.Linear):
 
     def forward(self, x: Tensor) -> Tensor:
         return super().forward(x.flatten(1) / 255.0)
+
+
+class Binary(nn.Linear):
+    """Returns one probability for 90 features, unless it is asked for more."""
+
+    def __init__(self, num_classes: int = 1) -> None:
+        super().__init__(90, num_classes)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x.flatten(1)).sigmoid()

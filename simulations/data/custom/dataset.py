@@ -7,9 +7,9 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
-from ..dataset import Dataset
+from ..dataset import Dataset, Preparation
 from .labels import Classes
-from .samples import UNCHANGED, Conversion, name_dtype
+from .samples import MAX_PIXEL, UNCHANGED, Conversion, has_channels_last, name_dtype
 
 #: Number of values that are converted at once in a pass over all samples.
 _CHUNK_VALUES = 2**20
@@ -29,6 +29,13 @@ class CustomDataset(Dataset):
     def to_form(self, x: Tensor, form: str) -> Tensor:
         """See `Dataset`."""
         return x if form == UNCHANGED else self.conversion.apply(x)
+
+    def describe_preparation(self, form: str) -> Preparation:
+        """See `Dataset`."""
+        if form == UNCHANGED:
+            return Preparation()
+        divisor = MAX_PIXEL if self.conversion.is_scaled else 1
+        return Preparation(has_channels_last(self.sample_shape), divisor)
 
     def iterate_converted(self, x: Tensor) -> Iterator[Tensor]:
         """See `Dataset`."""

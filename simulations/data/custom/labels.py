@@ -46,7 +46,8 @@ class Classes:
             raise SimulationError(
                 f"expected the server's classes ({_format_classes(np.array(known))}), "
                 f"found {_format_classes(np.array(unknown))}; correct these labels, or "
-                "add samples with them to the server's dataset."
+                "add samples with them to the server's dataset. To match classes by "
+                "label instead of by name, return a list of pairs (sample, label)."
             )
         return [numbers[label] for label in own]
 

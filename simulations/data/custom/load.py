@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from ...errors import SimulationError
+from ...settings.environment import set_variable
 from ...settings.sources import (
     explain_errors,
     find_file,
@@ -103,11 +104,8 @@ def share_datasets(names: Iterable[str]) -> Iterator[None]:
                     f"dataset {source}: the samples could not be written to "
                     f"{folder} ({error}); set TMPDIR to a folder with more space."
                 ) from error
-        os.environ[_FOLDER_VARIABLE] = folder
-        try:
+        with set_variable(_FOLDER_VARIABLE, folder):
             yield
-        finally:
-            del os.environ[_FOLDER_VARIABLE]
 
 
 def _locate(folder: str, source: str) -> Path:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -85,7 +84,7 @@ def show(rows: Sequence[LossyRun], console: Console) -> None:
 
 
 def _run(argv: Sequence[str] | None, console: Console) -> None:
-    parser = argparse.ArgumentParser(
+    parser = command.Parser(
         prog="fl-lowrank simulate lossy",
         description="Test EF21's convergence under message loss, client crashes and "
         "state loss.",

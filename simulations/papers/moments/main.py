@@ -94,7 +94,7 @@ def _short(error: float) -> str:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = command.Parser(
         prog="fl-lowrank simulate moments",
         description="Compare compressors on AdamW's moments, sampled while training a "
         "language model.",

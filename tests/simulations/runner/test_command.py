@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank.__main__ import main as run_program
 from fl_lowrank.strategies import Compressed
 from simulations.config import Settings, default_run_config
 from simulations.data import load_dataset
@@ -43,6 +44,10 @@ SMALL = (
         (["digits-compare", "--set", "checkpoint=/c"], "belongs to one run, found 6"),
         (["--num-rounds", "0"], "num-rounds must be from 1"),
         (["--num-clients", "0"], "--num-clients must be at least 1"),
+        (["--num-clients=4", "--num-clients=8"], r"one value .* found \[4, 8\]"),
+        (["cifar", "--only", "nope"], "choose one of uncompressed, default, compact"),
+        (["reprot"], "did you mean report"),
+        (["--import", "missing.py"], "no such file"),
         (["--num-jobs", "0"], "--num-jobs must be at least 1"),
         (["--set", "lr=1", "momentum=0"], "write --set before 'momentum=0' too"),
         (["--fraction-train", "0,1"], "a comma between digits"),
@@ -265,3 +270,33 @@ def test_missing_data_is_reported_before_flower_starts(
     assert "Starting Flower" not in found.out
     assert DATA_VARIABLE in found.err
     assert not (tmp_path / "a").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "meant"),
+    [
+        ("simulate --rounds 5", "--num-rounds"),
+        ("simulate decentralised --epoks=5", "--epochs"),
+        ("simulat --num-rounds 5", "simulate"),
+    ],
+)
+def test_an_unknown_name_gets_one_line_with_the_closest(words, meant, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        run_program(words.split())
+    (line,) = capsys.readouterr().err.splitlines()
+    assert f"did you mean {meant}?" in line
+
+
+@pytest.mark.parametrize(
+    ("flags", "rates", "num_notes"),
+    [
+        ("--strategy fedadam --strategy fedavgm", [(0.1, 0.1), (0.1, 1.0)], 1),
+        ("--optimizer adamw --strategy fedadam --server-lr 1", [(0.001, 1.0)], 1),
+        ("--optimizer adamw --set lr=0.1", [(0.1, 1.0)], 0),
+        ("shakespeare --only reset", [(0.006, 1.0)], 0),
+    ],
+)
+def test_adam_gets_its_usual_rate_unless_one_is_named(flags, rates, num_notes):
+    runs = read_arguments(flags.split()).runs
+    assert [(run.settings.lr, run.settings.server_lr) for run in runs] == rates
+    assert sum(len(run.notes) for run in runs) == num_notes

@@ -25,7 +25,7 @@ def simulate(flags: str) -> int:
 @pytest.mark.filterwarnings("ignore:GitWildMatchPattern")  # Flower uses an old name
 def test_the_app_has_the_settings_of_one_run(tmp_path, capsys):
     """The machine that writes the app needs neither the data nor a GPU."""
-    flags = '--dataset "Jo\'s [ü].npz" --model task.py:Net --partition local --lr 1e-5'
+    flags = '--dataset "Jo\'s [ü].npz" --model task.py:Net --partition iid --lr 1e-5'
     flags += " --num-clients 7 --checkpoint a.ckpt --num-gpus-per-client 1 --name b"
     assert simulate(f"{flags} --write-app 'my app'") == 0
     assert [path.name for path in tmp_path.iterdir()] == ["my app"]
@@ -34,7 +34,7 @@ def test_the_app_has_the_settings_of_one_run(tmp_path, capsys):
     assert project["tool"]["flwr"]["app"]["config"] == default_run_config() | {
         "dataset": str(tmp_path / "Jo's [ü].npz"),
         "model": f"{tmp_path / 'task.py'}:Net",
-        "partition": "local",
+        "partition": "iid",
         "lr": 1e-5,
         "device": "cuda",
     }
@@ -48,6 +48,19 @@ def test_the_app_has_the_settings_of_one_run(tmp_path, capsys):
         "num-supernodes": 7,
         "client-resources-num-cpus": 1,
         "client-resources-num-gpus": 1,
+    }
+
+
+def test_sites_need_neither_the_servers_data_nor_a_simulation(tmp_path, capsys):
+    flags = "--dataset server.npz --model task.py:Net --partition local --name b"
+    assert simulate(f"{flags} --write-app app") == 0
+    everywhere, rest = capsys.readouterr().out.split("Only the server needs")
+    assert "task.py" in everywhere
+    assert "server.npz" not in everywhere
+    (command,) = (line for line in rest.splitlines() if "flwr run" in line)
+    assert parse_config_args(shlex.split(command)[-1:]) == {
+        "out": str(tmp_path / "runs" / "b"),
+        "checkpoint": str(tmp_path / "runs" / "b" / "run.ckpt"),
     }
 
 

@@ -1,0 +1,35 @@
+from __future__ import annotations
+
+import shlex
+import sys
+
+import pytest
+
+from simulations.runner import main
+from simulations.runner.in_process import train_over_loopback
+
+
+@pytest.fixture
+def simulate(tmp_path, monkeypatch, capsys):
+    """Return a function that runs the command in `tmp_path`, and returns its output.
+
+    To save seconds, runs execute in this process, and no report is written.
+    """
+
+    def execute(runs, *_):
+        for run in runs:
+            train_over_loopback(run.num_clients, run.settings)
+
+    def run_command(flags, exit_code=0):
+        capsys.readouterr()
+        code = main.main(shlex.split(flags))
+        output = "".join(capsys.readouterr())
+        assert code == exit_code, output
+        return output
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.delenv("FL_LOWRANK_MEMORY_DIR", raising=False)
+    monkeypatch.setattr(main, "ENGINES", {"loopback": execute})
+    monkeypatch.setattr(main, "write_report", lambda *_: None)
+    return run_command

@@ -170,8 +170,10 @@ class Compressed(ForwardedAttributes, Strategy):
         ``max_norm`` does not check these arrays.
     personal : str, int or sequence
         Arrays that each client keeps for itself (personalization), such as a
-        classification head, selected as in ``exact``. Their updates are not sent, and
-        the server's copies stay unchanged.
+        classification head, selected as in ``exact``. The server's copies stay
+        unchanged. Their updates are not sent if the reply keeps the received record
+        key, and either the received names or the whole list in its order. Other replies
+        can disclose them.
     scale_key : str
         The key of the clients' learning rate in the train config. Residuals are stored
         divided by the learning rate, so that it may change between rounds. In the

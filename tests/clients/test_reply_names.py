@@ -229,6 +229,7 @@ def test_every_selection_and_order_is_sent_correctly_or_refused(sent, feedback):
     [
         ([W, V, V.T, V[::-1]], True),
         ([V, HEAD, V.T, HEAD[::-1]], True),
+        ([W, *(noise(i, (8, 8, 3, 3)) for i in range(10, 13))], True),
         ([W, A, B, ZEROS], False),
         ([W, ONES, ZEROS, ZEROS], False),
         ([W, 0 * V, V, 0 * V], False),
@@ -284,6 +285,9 @@ def test_a_variance_may_fall_towards_an_omitted_personal_bias(bias):
         ({"arrays": {"w": W, "b": A, "head": B, "copy": B}}, []),
         ({"arrays": {"net.w": W, "net.b": A, "net.head": B}}, []),
         ({"arrays": {"net.w": W}}, []),
+        ({"arrays": {"w": W}, "variates": {"head": B}}, ["head"]),
+        ({"arrays": {"w": W}, "variates": {"head": LONG}}, []),
+        ({"arrays": {"w": W, "head": A}, "variates": {"head": B}}, []),
         ({"arrays": {"net.w": W, "net.b": A}}, ["head"]),
         ({"arrays": {"0": W, "1": B}}, ["head"]),
         ({"arrays": {"w": W, "local": B}}, ["head"]),
@@ -363,6 +367,37 @@ def test_a_list_that_may_hold_a_personal_array_warns_once(api, length, num_warni
     warnings = [x for x in app.run(api, {"personal": 2}).warnings if POSSIBLY_SENT in x]
     assert len(warnings) == num_warnings
     assert all("arrays '2' of" in x and "a whole list" in x for x in warnings)
+
+
+@pytest.mark.parametrize("keys", list(permutations(["model", "variates"])))
+@pytest.mark.parametrize(
+    "remedy", [[], ["variates/head.*"], ["model/head.*", "variates/head.*"]]
+)
+def test_records_under_other_keys_warn_until_the_remedy(keys, remedy, caplog):
+    app, own = ClientApp(mods=[CompressionMod()]), noise(7, HEAD.shape)
+    variates = {"w": noise(8, W.shape, 0.01), "head.w": noise(9, HEAD.shape, 0.01)}
+    records = {"model": {"w": 1.01 * W, "head.w": own}, "variates": variates}
+
+    @app.train()
+    def answer(message, context):
+        content = RecordDict({key: record_of_views(records[key]) for key in keys})
+        content["metrics"] = MetricRecord({"num-examples": 1})
+        return Message(content, reply_to=message)
+
+    personal = ["head.*", *remedy]
+    grid = CompressedGrid(LoopbackGrid(app, 1), uplink="identity()", personal=personal)
+    for _ in range(2):
+        content = RecordDict({"arrays": record_of_views({"w": W, "head.w": HEAD})})
+        (reply,) = grid.send_and_receive(
+            [Message(content, *grid.get_node_ids(), "train")]
+        )
+        model, sent = (reply.content[key] for key in ("model", "variates"))
+        np.testing.assert_allclose(model["w"].numpy(), 1.01 * W, atol=1e-6)
+        assert any(np.array_equal(model["head.w"].numpy(), x) for x in (HEAD, 0 * HEAD))
+        assert sent["head.w"].numpy().any() == (not remedy)
+    warnings = [x.message for x in caplog.records if x.levelname == "WARNING"]
+    assert len(warnings) == (not remedy), warnings
+    assert all(POSSIBLY_SENT in x and '"variates/head.*"' in x for x in warnings)
 
 
 def test_the_reply_to_an_evaluation_warns_too(caplog):

@@ -11,6 +11,16 @@ from tests.generated.properties.compare import Violation
 pytestmark = pytest.mark.ci
 
 REGRESSIONS = {
+    "a lost first reply is followed by one replayed delta": App(
+        arrays=(ArraySpec(shape=(160, 128)),),
+        strategy="custom",
+        downlink=True,
+        replays=True,
+        num_clients=3,
+        num_rounds=4,
+        mishaps=(Mishap("lost reply", 1, 2),),
+        seed=86,
+    ),
     "a straggler keeps old integers if a new chain has the same reference": App(
         arrays=(ArraySpec(shape=(), behavior="frozen"), ArraySpec(dtype="int64")),
         front_end="FedBuff",

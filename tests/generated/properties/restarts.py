@@ -88,6 +88,18 @@ def _list_settled_jobs(record: Record) -> list[Job]:
     return settled
 
 
+def _count_allowed_deltas(record: Record, job: Job) -> int:
+    """Return 2 for the one replay after a lost first reply, and otherwise 1.
+
+    Such a client gets a second first message, with the reference of the round before.
+    Its next message therefore also has the delta that it has missed.
+    """
+    own = [other for other in record.sent_jobs if other.client == job.client]
+    is_third = len(own) > 2 and job is own[2]
+    is_replay = any(len(arrival.broadcast.links) == 2 for arrival in job.arrivals)
+    return 2 if is_third and is_replay and own[0].mishaps & set(LOSSES) else 1
+
+
 def check_savings(record: Record) -> Iterator[str]:
     """When faults stop, messages are about as small as in a run without faults."""
     app = record.app
@@ -101,7 +113,7 @@ def check_savings(record: Record) -> Iterator[str]:
     if app.strategy in OPTIMIZERS:  # they widen the arrays, which are then sent anew
         usual = [job for job in usual if job.round >= settled[0].round] or usual
     for link, measure in {
-        "downlink": lambda job: sum(job.sizes),
+        "downlink": lambda job: sum(job.sizes) / _count_allowed_deltas(record, job),
         "uplink": lambda job: job.call.bytes_up if job.call else 0,
     }.items():
         largest = max(map(measure, usual))

@@ -8,8 +8,8 @@ Each client trains an MLP of 26,122 parameters on 64 digits, in the server's pro
 The time is the CPU time outside the ClientApp. The stored models are the largest size
 of the checkpoint's references, as a multiple of the model's size.
 
-``python -m benchmarks.fleet large --against f62a3f5`` samples 8 of 24 and 10 of 100
-clients for 5.8 million weights, with plain Flower, this checkout and a commit.
+``python -m benchmarks.fleet large`` samples 8 of 24 and 10 of 100 clients for 5.8
+million weights, with plain Flower, the defaults, and ``replays=False``.
 ``million`` samples 4 of 40 clients for 1.1 million weights. These times are per round,
 in the last five of 15 rounds, and a client's time includes its training.
 """
@@ -165,7 +165,7 @@ def measure(fleet: Fleet, variant: Variant, seed: int = 0) -> Measurement:
 
 
 def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) -> None:
-    """Print a row for plain Flower, for this checkout and for a commit, per fleet."""
+    """Print a row for plain Flower, each checkout and no replays, per fleet."""
     print(
         "| Clients | Library | Server (s) | Client (s) | Stored (MB) | Uplink ratio "
         "| Downlink ratio | Total ratio | Accuracy |\n" + "|---" * 9 + "|"
@@ -177,6 +177,8 @@ def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) 
             for label, folder in checkouts.items():
                 found = measure_load_in(folder, fleet, seed, compressed=True)
                 _print_load(fleet, label, found, plain)
+            found = measure_load_in(ROOT, fleet, seed, compressed=True, replays=False)
+            _print_load(fleet, "replays=False", found, plain)
 
 
 def _print_load(fleet: SampledFleet, label: str, found: Load, plain: Load) -> None:
@@ -199,7 +201,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("fleets", choices=[*FLEETS, *LARGE_FLEETS])
     parser.add_argument("--variants", nargs="+", choices=VARIANTS)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--against", metavar="COMMIT", help="for large and million")
+    parser.add_argument(
+        "--against", metavar="COMMIT", help="since 0.17, for large and million"
+    )
     args = parser.parse_args(arguments)
     if args.fleets in LARGE_FLEETS:
         if args.variants:

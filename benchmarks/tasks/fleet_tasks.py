@@ -18,6 +18,7 @@ from fl_lowrank.strategies import FedBuff
 from simulations.data import Dataset
 from simulations.data.partition import Indices
 from simulations.data.plays import load_shakespeare
+from simulations.models.lenet import LeNet
 
 from ..federation import Task, build_mlp, measure_in_batches, sgd
 from .large_tasks import adam
@@ -76,11 +77,9 @@ def build_batchnorm_cnn(side: int, channels: Sequence[int], hidden: int) -> nn.M
 
 def build_lenet() -> nn.Module:
     """Build a CNN like that of Flower's quickstart, for Fashion-MNIST."""
-    model = nn.Sequential(
-        *(nn.Conv2d(1, 6, 5), nn.MaxPool2d(2), nn.ReLU()),
-        *(nn.Conv2d(6, 16, 5), nn.MaxPool2d(2), nn.ReLU()),
-        build_mlp(256, 120, 84, 10),
-    )
+    layers = list(LeNet().build((1, 28, 28), 10).children())
+    # Array names seed the compressors, so these stay as in the stored runs.
+    model = nn.Sequential(*layers[:6], nn.Sequential(*layers[6:]))
     return model.to(memory_format=torch.channels_last)
 
 

@@ -25,6 +25,18 @@ State = dict[str, Tensor]
 _RANK = 8
 
 
+def pair_sampling(strategy: FedAvg, federation: Federation) -> None:
+    """Let a strategy train the same clients with and without compression."""
+    configure_all = strategy.configure_train
+
+    def configure_train(round_: int, *arguments: Any) -> Iterable[Message]:
+        messages = configure_all(round_, *arguments)
+        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
+        return [ordered[client] for client in federation.sample_clients(round_)]
+
+    vars(strategy)["configure_train"] = configure_train
+
+
 def run_on_grid(
     federation: Federation,
     strategy: FedAvg,
@@ -61,15 +73,8 @@ def run_on_grid(
     if settings is not None:
         # The patch below only seeds the sampling, so it must not turn replays off.
         settings = {"replays": samples_freely(strategy), **settings}
-    configure_all = strategy.configure_train
-
-    def configure_train(round_: int, *arguments: Any) -> Iterable[Message]:
-        messages = configure_all(round_, *arguments)
-        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
-        return [ordered[client] for client in federation.sample_clients(round_)]
-
     if not isinstance(strategy, FedBuff):  # which samples among its idle clients
-        vars(strategy)["configure_train"] = configure_train
+        pair_sampling(strategy, federation)
     on_server = None if task.evaluates_on_clients else evaluate
     arrays = ArrayRecord(initial)
     with Pairing(settings, federation.seed) as pairing:

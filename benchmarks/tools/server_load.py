@@ -1,6 +1,6 @@
 """The server's CPU time and storage, if each round samples clients for a large model.
 
-Earlier commits run this file too, so it imports only what release 0.15 has.
+With ``--against``, this file runs with the packages of a commit since release 0.17.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -25,6 +24,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.federation import Federation, Task, build_mlp
 from benchmarks.scale import TimedApp
+from benchmarks.tasks.methods import pair_sampling
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -50,20 +50,9 @@ class Load(NamedTuple):
     accuracy: float
 
 
-class _PairedFedAvg(FedAvg):
-    """Samples the same clients with and without compression."""
-
-    def __init__(self, federation: Federation) -> None:
-        super().__init__(fraction_evaluate=0.0)
-        self.federation = federation
-
-    def configure_train(self, server_round: int, *arguments: Any) -> Iterable[Message]:
-        messages = super().configure_train(server_round, *arguments)
-        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
-        return [ordered[i] for i in self.federation.sample_clients(server_round)]
-
-
-def measure_load(fleet: SampledFleet, seed: int, *, compressed: bool) -> Load:
+def measure_load(
+    fleet: SampledFleet, seed: int, *, compressed: bool, replays: bool = True
+) -> Load:
     """Train with plain Flower or with the defaults, in this process."""
     task = Task(
         model=partial(build_mlp, 784, *fleet.hidden_widths, 10),
@@ -87,9 +76,10 @@ def measure_load(fleet: SampledFleet, seed: int, *, compressed: bool) -> Load:
         content = {"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}
         return Message(RecordDict(content), reply_to=message)
 
-    strategy: Any = _PairedFedAvg(federation)
+    strategy: Any = FedAvg(fraction_evaluate=0.0)
+    pair_sampling(strategy, federation)
     if compressed:  # with Flower's own sampling, replays would be on too
-        strategy = Compressed(strategy, seed=seed, replays=True)
+        strategy = Compressed(strategy, seed=seed, replays=replays)
     seconds, stored_bytes, scores = [], [0], []
     begin = 0.0
 
@@ -117,10 +107,10 @@ def measure_load(fleet: SampledFleet, seed: int, *, compressed: bool) -> Load:
 
 
 def measure_load_in(
-    checkout: Path, fleet: SampledFleet, seed: int, *, compressed: bool
+    checkout: Path, fleet: SampledFleet, seed: int, **options: bool
 ) -> Load:
     """Call `measure_load` with the library of a checkout, on one thread."""
-    command = [sys.executable, "-P", __file__, json.dumps([fleet, seed, compressed])]
+    command = [sys.executable, "-P", __file__, json.dumps([fleet, seed, options])]
     variables = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
     output = subprocess.check_output(command, env=variables)
     return Load(*json.loads(output.splitlines()[-1]))
@@ -128,5 +118,5 @@ def measure_load_in(
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)
-    fields, seed, compressed = json.loads(sys.argv[1])
-    print(json.dumps(measure_load(SampledFleet(*fields), seed, compressed=compressed)))
+    fields, seed, options = json.loads(sys.argv[1])
+    print(json.dumps(measure_load(SampledFleet(*fields), seed, **options)))

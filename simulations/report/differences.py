@@ -7,9 +7,10 @@ difference therefore varies much less than the accuracy does between seeds.
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
+
+from fl_lowrank.compare.effect import compute_standard_error
 
 from ..storage.results import DURATION_SETTINGS, changed_settings, stored_settings
 from .baseline import COMPRESSION_SETTINGS
@@ -32,7 +33,7 @@ class Difference:
         """The standard error of the mean; None for one seed, or a diverged loss."""
         if len(self.by_seed) < 2 or not math.isfinite(self.mean):
             return None
-        return statistics.stdev(self.by_seed) / math.sqrt(len(self.by_seed))
+        return compute_standard_error(self.by_seed)
 
 
 def find_baseline(summary: Summary, summaries: Sequence[Summary]) -> Summary | None:

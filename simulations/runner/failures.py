@@ -49,7 +49,7 @@ def raise_recorded_error(folder: Path, fewer_processes: str) -> None:
     message = " ".join(str(error["message"]).split()).rstrip(".")
     if error["type"] == ClientError.__name__:
         raise SimulationError(
-            f"{message}; see {log_path}. To continue the run, repeat the command with "
+            f"{message}; see {log_path}. To continue the run, pass "
             "--resume and the folder's --name."
         )
     if error["type"] != SimulationError.__name__:

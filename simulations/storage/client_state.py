@@ -35,9 +35,9 @@ def keep_client_state(
 ) -> Iterator[None]:
     """Let the block's clients use a folder, and delete a large one if all goes well."""
     estimate = round(_MODELS_PER_CLIENT * num_clients * model_bytes)
-    text = f"Clients keep their state in {folder}: about {format_size(estimate)}"
+    text = f"Clients keep their state in {folder}: up to about {format_size(estimate)}"
     if estimate > MAX_KEPT_BYTES:
-        text += ", which is deleted when the run is complete"
+        text += f". Over {format_size(MAX_KEPT_BYTES)}, it is deleted when the run ends"
     announce(f"{text}.")
     for client in folder.glob(f"*{FOLDER}"):
         os.utime(client)  # after 30 days, other clients would remove it as abandoned

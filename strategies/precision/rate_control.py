@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.step_controller import (
     StepController,
-    read_size_target,
     sizes_relative_to_target,
 )
 from fl_lowrank.plan.rules import Mode, Reason
@@ -95,6 +94,7 @@ class RateController:
         if self.step.counts_headers(codec):
             parts = len(reply.lossy) + len(reply.corrections) + len(reply.exact)
             header_bytes = len(reply_bytes(answer.message)) - parts
-        sizes = sizes_relative_to_target(codec, answer.encoded, header_bytes)
-        target = read_size_target(codec, answer.encoded, pending.ratio_factor)
-        self.step.record_reply(pending.request, reply.manifest, *sizes, target)
+        sizes = sizes_relative_to_target(
+            codec, answer.encoded, header_bytes, pending.ratio_factor
+        )
+        self.step.record_reply(pending.request, reply.manifest, *sizes)

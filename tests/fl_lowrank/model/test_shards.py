@@ -375,7 +375,7 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
         factors, residual = (field.value for field in payload.fields.values())
         assert factors.count("matrices")
         assert residual.kind.name == "levels"
-    size, _ = sizes_relative_to_target(codec, split_update(data, layout))
+    size, *_ = sizes_relative_to_target(codec, split_update(data, layout))
     assert size == pytest.approx(len(data) / (0.01 * num_bytes(layout)), rel=0.01)
     sums = UpdateSum(layout)
     sums.add_update("client", sums.parse_update(data), 2.0)

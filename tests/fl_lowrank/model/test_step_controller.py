@@ -113,6 +113,12 @@ def test_a_late_reply_counts_with_the_target_of_its_own_request() -> None:
     assert not any(controller.next_request_options(codec).values())
 
 
+def test_the_balance_keeps_its_bytes_when_the_size_target_changes() -> None:
+    controller = StepController(balance=0.5, target=SizeTarget(10_000, (1e6,)))
+    controller.next_request_options(ModelCodec("waterfill(ratio=0.04)"))
+    assert controller.balance * 40_000 == pytest.approx(5_000)
+
+
 def test_uninformative_replies_are_ignored() -> None:
     controller = StepController()
     controller.record_reply(make_request(), Manifest(nmse=0.1), 1.0)
@@ -144,7 +150,7 @@ def test_message_size_stays_near_the_requested_share(share: float) -> None:
     spec = "waterfill(ratio=0.05, nmse=0.5)"
     codec = ModelCodec(spec, told=Waterfill(overall=2.0), share=share)
     data, _ = codec.encode(update, {}, draws)
-    found, _ = sizes_relative_to_target(
+    found, *_ = sizes_relative_to_target(
         ModelCodec(spec), split_update(data, layout_of(update))
     )
     assert 1 / 1.25 < found / share < 1.25

@@ -95,7 +95,7 @@ def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     data, _ = encoded
     size = sum(t.nbytes for t in update.values())
     assert 0.9 * 0.05 * size < len(data) <= 0.051 * size
-    share, _ = sizes_relative_to_target(codec, split_update(data, layout))
+    share, *_ = sizes_relative_to_target(codec, split_update(data, layout))
     assert share == pytest.approx(len(data) / size / 0.05, rel=1e-3)
     decoded = ModelCodec.decode(data, layout)
     joint = [torch.cat([t.view(-1) for t in ts.values()]) for ts in (update, decoded)]

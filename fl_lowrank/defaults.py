@@ -44,7 +44,8 @@ AUTO = "auto"
 DEFAULT_TIMEOUT = 86_400.0
 #: A client that has been absent for more rounds may never deliver its next residual.
 MAX_ABSENCE = 10
-#: An absence counts as at most so many rounds for the size target, so that 25x remain.
+#: The size target of 1% is multiplied by the rounds between a client's updates, but at
+#: most by this number. A target of 4% still compresses the uplink 25-fold.
 MAX_COUNTED_ABSENCE = 4
 #: "auto" is lossless for a model in float64 with at most so many entries.
 MAX_SMALL_ENTRIES = 32_768

@@ -20,7 +20,6 @@ from .results import FOLDER, Results
 from .sampled import SAMPLED
 from .secure import SECURE
 from .short_runs import SHORT_RUNS
-from .simulated_families import SIMULATED_FAMILIES
 from .tables import TABLES
 from .tradeoff import SIMULATED_TRADEOFF
 from .training import TRAINING
@@ -41,7 +40,6 @@ BENCHMARKS = {
     "no-feedback": NO_FEEDBACK,
     "privacy": PRIVACY,
     "secure": SECURE,
-    "simulated-families": SIMULATED_FAMILIES,
     "tradeoff": SIMULATED_TRADEOFF,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,

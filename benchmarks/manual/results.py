@@ -110,6 +110,12 @@ class Results:
         runs = (r for r in self._runs if r["settings"].items() >= settings.items())
         return [run["figures"][figure] for run in runs]
 
+    def list_values(self, key: str, settings: Settings) -> list[Any]:
+        """Return a setting's distinct values among the runs with these settings."""
+        runs = (r["settings"] for r in self._runs)
+        values = (run.get(key) for run in runs if run.items() >= settings.items())
+        return list(dict.fromkeys(values))
+
     def average(self, figure: str, **settings: object) -> float:
         """Return the mean of a figure over all runs with these settings."""
         return fmean(self.select(figure, **settings))
@@ -172,7 +178,9 @@ def pair_runs(runs: Iterable[Settings]) -> list[Settings]:
 
 
 def format_mean(values: Sequence[float], spec: str) -> str:
-    """Format the mean of some values, and its standard error."""
+    """Format the mean of some values, and its standard error if there are several."""
+    if len(values) == 1:
+        return f"{values[0]:{spec}}"
     error = compute_standard_error(values)
     return f"{fmean(values):{spec}} ± {error:{spec.lstrip('+')}}"
 

@@ -21,10 +21,11 @@ from . import (
     training,
 )
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
+from .losses import MAX_POINTS_LOST, summarize_losses
 from .results import TIMES, Results, Settings, format_table
 
-#: The README's promise, in percentage points. A test holds each typical task to it.
-MAX_POINTS_LOST = 0.5
+#: A SuperNode polls this often, so a smaller difference between rounds may be chance.
+_POLLING_SECONDS = 3.0
 _HEADER = "Federation", "Total ratio", "Quality against plain Flower"
 #: The README's rows: five common cases, and the two with the worst losses.
 _HIGHLIGHTS = (
@@ -150,7 +151,7 @@ def _build_rows(results: Mapping[str, Results], folder: str) -> dict[str, list[s
         ),
         "sampled": _describe_default(
             results["sampled"],
-            link("Sampled clients", "sampled-clients") + ": 4 of 8 to 40",
+            link("Sampled clients", "sampled-clients") + ": four per round",
             SAMPLED_TASKS,
         ),
         "fleet": _describe_default(
@@ -163,19 +164,22 @@ def _build_rows(results: Mapping[str, Results], folder: str) -> dict[str, list[s
             link("A short run", "short-runs") + ": small models, 5 rounds",
         ),
         "sensitive": _describe_sensitive(
-            results["precise"], link("Sensitive apps", "the-precise-preset"), "default"
+            results["precise"],
+            link("Tasks that need high precision", "the-precise-preset"),
+            "default",
         ),
         "precise": _describe_sensitive(
             results["precise"], 'The same, with `preset="precise"`', "precise"
         ),
         "float64": _describe_default(
             results["tables"],
-            link("Unscaled tables", "models-on-tables") + ": small float64 models",
+            link("Unstandardized tabular data", "models-on-tables")
+            + ": small float64 models",
             tables.FLOAT64_TASKS,
         ),
         "float32": _describe_default(
             results["tables"],
-            link("An unscaled table", "models-on-tables") + ": a float32 MLP",
+            link("Unstandardized tabular data", "models-on-tables") + ": an MLP",
             tables.FLOAT32_TASKS,
         ),
         "secure": _describe_secure(
@@ -233,7 +237,10 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
     links = []
     for up, down in deployment.LINKS:
         plain, own = results["slow-links"].select("seconds", mbit_up=up)
-        links.append(f"**{own:.0f} s instead of {plain:.0f} s** at {up}/{down} Mbit/s")
+        times = f"**{own:.0f} s instead of {plain:.0f} s**"
+        if abs(own - plain) < _POLLING_SECONDS:
+            times = "about equal time"
+        links.append(f"{times} at {up}/{down} Mbit/s")
     added = results["fresh-processes"].subtract_plain("seconds")
     deployed_round = _link("deployed round", "slow-links")
     longer = f"{_format_range(added, '.0f')} s longer"
@@ -291,6 +298,7 @@ def _describe_import_cost(runs: Results) -> str:
 #: The functions that return the headline figures, by the names of their blocks.
 SUMMARIES = {
     "summary": summarize_results,
+    "losses": summarize_losses,
     "highlights": summarize_highlights,
     "typical-saving": summarize_typical_saving,
     "round-times": summarize_round_times,

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean
 
-from PIL import Image, PngImagePlugin
-
 from fl_lowrank.compare.effect import compute_standard_error
 from simulations.experiments.tradeoff import BASELINE, SIZES, TRADEOFF
 from simulations.report.tradeoff import Point, draw_tradeoff
@@ -23,7 +21,7 @@ from .results import (
     format_mean,
     format_table,
 )
-from .simulated_families import simulate_run
+from .simulating import simulate_run
 
 
 def measure(setting: str, seed: int, **overrides: str) -> Figures:
@@ -67,12 +65,9 @@ def draw_families(results: Results, path: Path) -> None:
         megabytes = results.average("up", setting=setting) / 1e6
         point = Point(size.label, megabytes, fmean(gaps), compute_standard_error(gaps))
         lines.setdefault(size.family, []).append(point)
-    draw_tradeoff([path], lines, results.average("up", setting=BASELINE) / 1e6)
-    metadata = PngImagePlugin.PngInfo()
-    metadata.add_text(DIGEST_KEY, compute_digest(results, "accuracy", "up"))
-    with Image.open(path) as file:
-        image = file.copy()
-    image.save(path, pnginfo=metadata)
+    baseline = results.average("up", setting=BASELINE) / 1e6
+    metadata = {DIGEST_KEY: compute_digest(results, "accuracy", "up")}
+    draw_tradeoff([path], lines, baseline, metadata=metadata)
 
 
 SIMULATED_TRADEOFF = Benchmark(

@@ -33,8 +33,6 @@ _SEEDS = {
     **dict.fromkeys(("many_clients", "rarely_sampled"), SEEDS[:3]),
     "fedadagrad": range(115, 140),
 }
-#: The manual gives this task's difference below the table, from more seeds.
-_NOISY_TASK = "fedadagrad"
 _DESCRIPTIONS = {
     "sgd": "",
     "adam": "Adam on the clients",
@@ -103,16 +101,12 @@ def list_break_even_speeds(results: Results) -> list[float]:
 def tabulate(results: Results) -> str:
     """Return one row per task, and the mean difference."""
     headings = "Task", "What differs", "Plain Flower", "Difference (pp)"
-    gaps = {
-        task: results.subtract_plain("accuracy", task=task)
-        for task in _TASKS
-        if task != _NOISY_TASK
-    }
+    gaps = {task: results.subtract_plain("accuracy", task=task) for task in _TASKS}
     rows = [
         (
             *(f"`{task}`", _DESCRIPTIONS[task]),
             f"{results.average('accuracy', task=task, compressed=False):.1f}%",
-            format_mean(gaps[task], "+.2f") if task in gaps else "see below",
+            format_mean(gaps[task], "+.2f"),
             *results.format_ratios(task=task),
             f"{cpu_factor:.1f}",
         )

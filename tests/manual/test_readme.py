@@ -13,7 +13,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
-from benchmarks.manual import catalog
+from benchmarks.manual import catalog, losses
+from benchmarks.manual.results import FOLDER
 from benchmarks.manual.summary import list_typical_results
 from fl_lowrank.clients import CompressionMod, build_gradient_fn
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -115,10 +116,19 @@ def test_each_printed_setting_saves_what_the_readme_claims():
     assert all(uplink > 10 for uplink, _ in families)
 
 
-def test_the_opening_names_each_typical_task_that_misses_its_bound():
+def test_the_opening_links_to_each_task_that_misses_its_bound():
     opening, _, _ = README.partition("```")
     assert "within 0.5 percentage points" in opening
     results = {name: catalog.load_results(name) for name in catalog.BENCHMARKS}
+    assert "lose more](docs/benchmarks.md#where-the-default-loses-accuracy)" in opening
+    section = BENCHMARKS.split("### Where the default loses accuracy")[1].split("## ")[
+        0
+    ]
+    listed = re.findall(r"^\| `(.+?)`", section, re.MULTILINE)
+    assert listed == [task for _, task in losses.list_losses(results)]
     typical = list_typical_results(results)
-    misses = {task: f"{-gap:.1f}" for task, (_, gap) in typical.items() if gap < -0.5}
-    assert dict(re.findall(r"`(\w+)`\S* loses (\d+\.\d)", opening)) == misses
+    assert {task for task, (_, gap) in typical.items() if gap < -0.5} <= set(listed)
+    covered = {name for name, _ in losses.list_differences(results)}
+    assert covered == losses.SCORES.keys()
+    for path in FOLDER.iterdir():
+        assert path.stem in covered or '"accuracy"' not in path.read_text("utf-8")

@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from fl_lowrank.compressors import plugins
-from fl_lowrank.defaults import (
-    AUTO,
-)
+from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
@@ -93,13 +91,13 @@ def _extend_request(
     stored: Request, found: argparse.Namespace
 ) -> tuple[Request, dict[str, list[Any]]]:
     """Add a command to a request; also return the settings of the command alone."""
-    imports = join_lists(
-        stored.imports, [*map(make_absolute, getattr(found, "import"))]
-    )
+    is_elsewhere = stored.start_folder != os.getcwd()
+    added = [make_absolute(x) if is_elsewhere else x for x in getattr(found, "import")]
+    imports = join_lists(stored.imports, added)
     for module in imports:
         _import(module, stored.start_folder)
     given = read_settings(found)
-    if stored.start_folder != os.getcwd():
+    if is_elsewhere:
         given |= {k: [*map(make_absolute, given[k])] for k in SOURCE_KEYS if k in given}
     if found.seeds is not None:
         first = given.get("seed", stored.settings.get("seed", [0]))[0]
@@ -108,6 +106,9 @@ def _extend_request(
     row_keys = {"seed"} if stored.num_runs > 1 else set()
     if experiment.takes_uplinks:
         row_keys.add("uplink")
+        if stored.only and not found.only:
+            only = join_lists(stored.only, given.get("uplink", ()))
+            stored = replace(stored, only=only)
     elif stored.num_runs > 1 and _is_named_by_uplink(stored) and "uplink" in given:
         row_keys.add("uplink")
         stored = replace(stored, settings={"uplink": [AUTO]} | stored.settings)
@@ -296,7 +297,8 @@ def _import(module: str, start_folder: str) -> None:
     for folder in start_folder, os.getcwd():  # only ``python -m`` adds the current one
         extend_import_path(Path(folder))
     try:
-        plugins.share_module(module)
+        with chdir(start_folder):
+            plugins.share_module(module)
     except (ImportError, CompressionError) as error:
         raise SimulationError(f"--import {module}: {error}") from error
     except Exception as error:

@@ -193,7 +193,7 @@ def describe_resume(run: Run, title: str) -> Iterator[str]:
         except CompressionError as error:
             raise SimulationError(str(error)) from error
     total = run.settings.num_rounds
-    verb = "continues" if num_done else "has no checkpoint, and starts again"
+    verb = "continues" if num_done else "starts again"
     yield f"{title} {verb} in round {min(num_done + 1, total)} of {total}."
     if discarded_samples(RunFolder(Path(run.settings.out)).read("config.json") or {}):
         yield f"Warning: {DISCARDED_WARNING}"

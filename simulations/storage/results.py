@@ -198,7 +198,7 @@ class RunFolder:
         """Move the run's files into another folder, and config.json last."""
         assert self.path is not None
         target.mkdir(parents=True, exist_ok=True)
-        checkpoint = CHECKPOINT_FILE, f"{CHECKPOINT_FILE}.references"
+        checkpoint = [path.name for path in self.path.glob(f"{CHECKPOINT_FILE}*")]
         for name in (*checkpoint, LOG_NAME, *reversed(_FILES)):
             with suppress(FileNotFoundError):
                 (self.path / name).rename(target / name)

@@ -123,6 +123,7 @@ def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     rounds = run("stopped", 3)
     assert [entry["round"] for entry in rounds] == [0, 1, 2, 3]
     # Only round 3 may differ, since loopback clients lose their state between runs.
+    assert rounds[2].pop("num_lost_states") == 4
     assert rounds[:3] == [
         entry | {key: value for key, value in mine.items() if "seconds" in key}
         for entry, mine in zip(run("whole", 3)[:3], rounds, strict=False)

@@ -104,6 +104,11 @@ def test_added_rows_get_a_line_for_each_compressor(simulate, tmp_path, monkeypat
     ]
 
 
+def test_an_added_row_runs_after_a_selection(simulate):
+    simulate(f"tradeoff {TASK} --engine loopback --model logistic --only uncompressed")
+    assert "Runs to execute: 1 " in simulate("--name a --resume --uplink sign()")
+
+
 @pytest.mark.slow(minutes=1)
 def test_a_file_serves_on_ray_and_in_a_resume(tmp_path):
     (tmp_path / "a,b").mkdir()

@@ -164,11 +164,14 @@ def test_run_from_another_folder_writes_its_results(
     assert re.search(r"after 2 rounds\.\nTraffic: .*\(plain Flower: ", outcome.stdout)
     folder = tmp_path / "runs" / "one"
     assert {path.name for path in folder.iterdir()} == {
+        "client-state",
         "config.json",
         "log.txt",
         "model.pt",
         "partition.json",
+        "partition.png",
         "plot.png",
+        "request.json",
         "rounds.jsonl",
         "run.ckpt",
         "run.ckpt.references",

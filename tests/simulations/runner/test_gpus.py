@@ -345,7 +345,7 @@ def test_ray_spreads_the_clients_over_two_logical_gpus(tmp_path, have, monkeypat
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 4}')
     monkeypatch.setenv(devices.VISIBLE_GPUS, "6,7")  # no usual machine has them
-    flags = [*SMALL, "--num-clients", "6", "--out", str(tmp_path), "--name", "run"]
+    flags = ["--num-clients", "6", *SMALL[2:], "--out", str(tmp_path), "--name", "run"]
     assert main(flags) == 0
     assert sorted(path.read_text() for path in tmp_path.glob("*.gpus")) == ["6", "7"]
 

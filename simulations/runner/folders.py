@@ -1,0 +1,93 @@
+"""Give the runs their folders, and prepare those for a start or a resume."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from ..config import Settings, default_run_config
+from ..errors import SimulationError
+from ..experiments import Run
+from ..server.server_data import hash_server_data
+from ..storage.results import (
+    CHECKPOINT_FILE,
+    DATA_HASH,
+    read_configs,
+    write_names,
+)
+from .arguments import Arguments
+from .resuming import (
+    NUM_CLIENTS,
+    RequestedRun,
+    describe_resume,
+    incomplete,
+    move_single_run,
+    with_stored_form,
+)
+
+
+def assign_folders(
+    runs: Sequence[Run], arguments: Arguments, *, alone: bool
+) -> list[tuple[Run, RequestedRun]]:
+    """Give each run its folder; a run that began as a single run has a checkpoint."""
+    root, assigned = arguments.root, []
+    for run in runs:
+        folder = root if alone else root / run.name
+        settings = dataclasses.replace(run.settings, out=str(folder))
+        checkpoint = folder / CHECKPOINT_FILE
+        is_saved = alone or checkpoint.exists()
+        if is_saved and not settings.checkpoint and not settings.decentralised:
+            settings = dataclasses.replace(settings, checkpoint=str(checkpoint))
+        if arguments.resume:
+            settings = with_stored_form(settings, root)
+        run = dataclasses.replace(run, settings=settings)
+        assigned.append((run, _asked(run, resume=arguments.resume)))
+    return assigned
+
+
+def prepare_folder(
+    arguments: Arguments, announce: Callable[[str], None], *, alone: bool
+) -> list[Run]:
+    """Check the folder's runs, store the request, and return the runs to execute."""
+    root, all_runs = arguments.root, arguments.all_runs
+    if not alone and (root / "config.json").exists():
+        rows = assign_folders(all_runs, arguments, alone=False)
+        move_single_run([asked for _, asked in rows], root, _with_defaults)
+    begun = read_configs(root)
+    asked = assign_folders(arguments.runs, arguments, alone=alone)
+    left = incomplete(asked, root, _with_defaults, arguments.compared)
+    for run in left:
+        folder = Path(run.settings.out)
+        folder.mkdir(parents=True, exist_ok=True)
+        if folder in begun and not run.settings.decentralised:
+            for line in describe_resume(run, "The run" if alone else run.name):
+                announce(line)
+    arguments.request.write(root)
+    if not alone:
+        write_names(root, {Path(run.name).parent.name: run.setting for run in all_runs})
+    if left and not alone:
+        num_settings = len({run.setting for run in left})
+        announce(f"Runs to execute: {len(left)} (settings: {num_settings}).")
+    return left
+
+
+def _asked(run: Run, *, resume: bool) -> RequestedRun:
+    settings = run.settings.to_run_config() | {NUM_CLIENTS: run.num_clients}
+    if resume:
+        settings[DATA_HASH] = hash_server_data(run.settings)
+    last = {"round": run.settings.num_rounds}
+    return RequestedRun(Path(run.settings.out), settings, last)
+
+
+def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:
+    """Read a stored run config, and fill in keys that its release did not have."""
+    known = {**default_run_config(), **run_config}
+    try:
+        return Settings.from_run_config(known).to_run_config()
+    except SimulationError as error:
+        raise SimulationError(
+            "the folder holds a run whose settings cannot be read; if it used a "
+            f"custom compressor, pass its --import again: {error}"
+        ) from error

@@ -14,6 +14,6 @@ def test_the_warm_start_of_powersgd_survives():
     before = load_from_context(client.context).state
     assert before
     second = {"request_id": (1, 2), "applied": first.update_id, "zero_step": True}
-    reply_in(client.serve(codec=codec, **second))
+    reply_in(client.serve(codec=codec, seed=6, **second))
     after = load_from_context(client.context).state
     torch.testing.assert_close(after, before, rtol=0, atol=0)

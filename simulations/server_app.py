@@ -18,9 +18,7 @@ from fl_lowrank.tools.testing import TimedGrid
 
 from . import require_packages
 from .config import Settings
-from .data import (
-    LOCAL,
-)
+from .data import LOCAL
 from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
 from .errors import SimulationError

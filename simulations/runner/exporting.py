@@ -61,8 +61,9 @@ def export_app(export: Export) -> str:
 def _list_instructions(export: Export) -> Iterator[str]:
     settings = export.run.settings
     sources = list(filter(is_source, (getattr(settings, key) for key in SOURCE_KEYS)))
-    shared, server_only = [settings.model], [settings.strategy]
-    (server_only if settings.partition == LOCAL else shared).insert(0, settings.dataset)
+    shared, server_only = [settings.dataset, settings.model], [settings.strategy]
+    if settings.partition == LOCAL:
+        shared, server_only = [settings.model], [settings.dataset, settings.strategy]
     yield from export.run.notes
     yield f"Wrote the Flower app {export.folder}; nothing was trained."
     yield "\nFlower installs nothing for this app. Each machine needs:"

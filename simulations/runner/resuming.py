@@ -187,11 +187,10 @@ def describe_resume(run: Run, title: str) -> Iterator[str]:
     checkpoint, num_done = Path(run.settings.checkpoint), 0
     if checkpoint.is_file():
         try:
-            num_done = read_checkpoint("resume", checkpoint, "book")["progress"][
-                "round"
-            ]
+            state = read_checkpoint("resume", checkpoint, "book")
         except CompressionError as error:
             raise SimulationError(str(error)) from error
+        num_done = state["progress"]["round"]
     total = run.settings.num_rounds
     verb = "continues" if num_done else "starts again"
     yield f"{title} {verb} in round {min(num_done + 1, total)} of {total}."

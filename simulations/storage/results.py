@@ -58,8 +58,8 @@ TASK = "task"
 #: The key in rounds.jsonl of the clients that had no state at a resume after the round.
 LOST_STATE = "num_lost_states"
 DISCARDED_WARNING = (
-    "this run began before release 0.17, whose partition 'pathological' is the first "
-    "to use all samples. The remaining rounds train on other samples than the earlier "
+    "this run began before release 0.17, when the partition 'pathological' left "
+    "samples unused. The remaining rounds train on other samples than the earlier "
     "ones, so start a new run for a result that can be repeated."
 )
 

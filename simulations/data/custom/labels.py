@@ -46,8 +46,9 @@ class Classes:
             raise SimulationError(
                 f"expected the server's classes ({_format_classes(np.array(known))}), "
                 f"found {_format_classes(np.array(unknown))}; correct these labels, or "
-                "add samples with them to the server's dataset. To match classes by "
-                "label instead of by name, return a list of pairs (sample, label)."
+                "add samples with them to the server's dataset. If your code has "
+                "already given them the server's labels, return a list of pairs "
+                "(sample, label), which has no class names."
             )
         return [numbers[label] for label in own]
 

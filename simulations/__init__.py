@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from fl_lowrank.runtime.extras import format_install_command
-from fl_lowrank.runtime.lazy_names import import_on_use
+from fl_lowrank.runtime.lazy_names import build_dir, import_on_use
 
 if TYPE_CHECKING:
     from .storage.trained_model import load_model
@@ -19,6 +19,7 @@ else:
     )
 
 __all__ = ["load_model"]
+__dir__ = build_dir(__name__)
 
 if __name__ == "simulations":  # the folder's name in a clone means the same package
     sys.modules[__name__] = import_module("fl_lowrank.simulations")

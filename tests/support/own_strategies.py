@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from flwr.server import strategy as legacy
 from flwr.serverapp.strategy import FedAvg, FedProx
+
+from tests.support import legacy_runs
 
 
 class Proximal(FedProx):
@@ -29,4 +30,4 @@ def build_without_sampling():
 
 
 def build_legacy(**sampling):
-    return legacy.FedAvg()
+    return legacy_runs.fedavg()

@@ -23,6 +23,7 @@ from .short_runs import SHORT_RUNS
 from .tables import TABLES
 from .tradeoff import SIMULATED_TRADEOFF
 from .training import TRAINING
+from .whole_runs import WHOLE_RUNS
 
 BENCHMARKS = {
     "comparison": COMPARISON,
@@ -41,6 +42,7 @@ BENCHMARKS = {
     "privacy": PRIVACY,
     "secure": SECURE,
     "tradeoff": SIMULATED_TRADEOFF,
+    "whole-runs": WHOLE_RUNS,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,
     "fresh-processes": FRESH_PROCESSES,

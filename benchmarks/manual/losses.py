@@ -34,6 +34,7 @@ class Scores(NamedTuple):
 
 
 SCORES = {
+    "whole-runs": Scores("#whole-runs", _BY_ROW),
     "comparison": Scores(
         "#why-not-something-simpler",
         (comparison.DEFAULT.settings, comparison.PLAIN.settings),

@@ -19,6 +19,7 @@ from . import (
     short_runs,
     tables,
     training,
+    whole_runs,
 )
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .losses import MAX_POINTS_LOST, summarize_losses
@@ -216,6 +217,9 @@ def list_typical_results(
         for task in tasks:
             ratio = cross_device.compute_ratio(runs, task, "default", "up", "down")
             found[task] = ratio, fmean(cross_device.list_gaps(runs, task, "default"))
+    for task in whole_runs.TASKS:
+        ratio, gaps = whole_runs.compare_row(results["whole-runs"], task)
+        found[task] = ratio, fmean(gaps)
     return found
 
 
@@ -299,6 +303,7 @@ def _describe_import_cost(runs: Results) -> str:
 SUMMARIES = {
     "summary": summarize_results,
     "losses": summarize_losses,
+    "whole-run-highlights": whole_runs.summarize_whole_runs,
     "highlights": summarize_highlights,
     "typical-saving": summarize_typical_saving,
     "round-times": summarize_round_times,

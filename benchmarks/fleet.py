@@ -21,6 +21,7 @@ import gc
 import logging
 import os
 import random
+import shutil
 import tempfile
 import time
 from collections.abc import Sequence
@@ -36,6 +37,7 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.round_time import ROOT, unpack_checkouts
 from benchmarks.scale import TimedApp
+from benchmarks.tasks import sampling
 from benchmarks.tools.server_load import Load, SampledFleet, measure_load_in
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.downlink.store import DEFAULT_MAX_BYTES, MAX_BYTES_VARIABLE
@@ -171,6 +173,10 @@ def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) 
         "| Downlink ratio | Total ratio | Accuracy |\n" + "|---" * 9 + "|"
     )
     with unpack_checkouts(commit) as checkouts:
+        if commit:
+            tasks = checkouts[commit] / "benchmarks" / "tasks"
+            tasks.mkdir(exist_ok=True)
+            shutil.copy(sampling.__file__, tasks)
         for fleet in fleets:
             plain = measure_load_in(ROOT, fleet, seed, compressed=False)
             _print_load(fleet, "plain Flower", plain, plain)
@@ -201,9 +207,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("fleets", choices=[*FLEETS, *LARGE_FLEETS])
     parser.add_argument("--variants", nargs="+", choices=VARIANTS)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument(
-        "--against", metavar="COMMIT", help="since 0.17, for large and million"
-    )
+    parser.add_argument("--against", metavar="COMMIT", help="for large and million")
     args = parser.parse_args(arguments)
     if args.fleets in LARGE_FLEETS:
         if args.variants:

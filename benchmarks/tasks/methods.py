@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterable
 from itertools import pairwise
 from statistics import fmean
-from typing import Any
 
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
@@ -19,22 +18,11 @@ from fl_lowrank.strategies import FedBuff
 from fl_lowrank.strategies.inner.recipients import samples_freely
 
 from ..federation import Federation, Outcome, Settings
+from .sampling import pair_sampling
 
 State = dict[str, Tensor]
 
 _RANK = 8
-
-
-def pair_sampling(strategy: FedAvg, federation: Federation) -> None:
-    """Let a strategy train the same clients with and without compression."""
-    configure_all = strategy.configure_train
-
-    def configure_train(round_: int, *arguments: Any) -> Iterable[Message]:
-        messages = configure_all(round_, *arguments)
-        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
-        return [ordered[client] for client in federation.sample_clients(round_)]
-
-    vars(strategy)["configure_train"] = configure_train
 
 
 def run_on_grid(

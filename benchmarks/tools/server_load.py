@@ -1,6 +1,7 @@
 """The server's CPU time and storage, if each round samples clients for a large model.
 
-With ``--against``, this file runs with the packages of a commit since release 0.17.
+Earlier commits run this file too. Except for `pair_sampling`, it therefore imports only
+what release 0.15 has.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.federation import Federation, Task, build_mlp
 from benchmarks.scale import TimedApp
-from benchmarks.tasks.methods import pair_sampling
+from benchmarks.tasks.sampling import pair_sampling
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import subprocess
 
 import pytest
 
-from benchmarks.fleet import VARIANTS, Fleet, measure
+from benchmarks.fleet import LARGE_FLEETS, ROOT, VARIANTS, Fleet, main, measure
 from benchmarks.tools.server_load import SampledFleet, measure_load
 
 pytestmark = pytest.mark.ci
@@ -31,3 +32,15 @@ def test_the_load_of_paired_runs_has_their_bytes_and_the_stored_references():
     assert plain.stored_bytes == 0
     assert model_bytes <= own.stored_bytes <= 7 * model_bytes
     assert own.accuracy == pytest.approx(plain.accuracy, abs=1.0)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not os.environ.get("FL_LOWRANK_DATA"), reason="needs Fashion-MNIST")
+def test_an_earlier_release_gets_a_row(monkeypatch, capsys):
+    commit = "f62a3f5"
+    if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT).returncode:
+        pytest.skip("needs git's history")
+    monkeypatch.setitem(LARGE_FLEETS, "large", [SampledFleet(2, 6, (16,), 3)])
+    main(["large", "--against", commit])
+    labels = [row.split(" | ")[1] for row in capsys.readouterr().out.splitlines()[2:]]
+    assert labels == ["plain Flower", "this checkout", commit, "replays=False"]

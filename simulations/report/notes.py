@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from ..server.strategy import STRATEGIES
 from ..storage.results import (
     DURATION_SETTINGS,
     LOST_STATE,
@@ -16,7 +17,6 @@ from .summary import Summary
 
 #: Settings that define the task. Runs that differ in one are not comparable.
 _TASK = ("dataset", "model", "train-samples", "partition")
-_WITH_SERVER_RATE = ("fedavgm", "diloco", "fedadam", "fedbuff")
 _MAX_ROUNDS = 10
 
 
@@ -81,7 +81,8 @@ def _list_rates(settings: Mapping[str, Any]) -> Iterator[str]:
     """Yield the flags of the learning rates that a run has used."""
     if "lr" in settings:
         yield f"--lr {settings['lr']:g}"
-    if settings.get("strategy") in _WITH_SERVER_RATE:
+    strategy = STRATEGIES.get(settings.get("strategy", ""))
+    if strategy is not None and strategy.lr_name is not None:
         yield f"--server-lr {settings['server-lr']:g}"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,9 +29,18 @@ from .resuming import (
 )
 
 
-def assign_folders(
+def list_pending_runs(arguments: Arguments, *, alone: bool) -> list[Run]:
+    """Return the runs whose folders lack their last round, and change no file."""
+    return [
+        run
+        for run in _assign_folders(arguments.runs, arguments, alone=alone)
+        if not _request_run(run, with_hash=False).is_complete()
+    ]
+
+
+def _assign_folders(
     runs: Sequence[Run], arguments: Arguments, *, alone: bool
-) -> list[tuple[Run, RequestedRun]]:
+) -> list[Run]:
     """Give each run its folder; a run that began as a single run has a checkpoint."""
     root, assigned = arguments.root, []
     for run in runs:
@@ -42,8 +52,7 @@ def assign_folders(
             settings = dataclasses.replace(settings, checkpoint=str(checkpoint))
         if arguments.resume:
             settings = with_stored_form(settings, root)
-        run = dataclasses.replace(run, settings=settings)
-        assigned.append((run, _asked(run, resume=arguments.resume)))
+        assigned.append(dataclasses.replace(run, settings=settings))
     return assigned
 
 
@@ -52,11 +61,13 @@ def prepare_folder(
 ) -> list[Run]:
     """Check the folder's runs, store the request, and return the runs to execute."""
     root, all_runs = arguments.root, arguments.all_runs
+    request = partial(_request_run, with_hash=arguments.resume)
     if not alone and (root / "config.json").exists():
-        rows = assign_folders(all_runs, arguments, alone=False)
-        move_single_run([asked for _, asked in rows], root, _with_defaults)
+        rows = _assign_folders(all_runs, arguments, alone=False)
+        move_single_run([request(run) for run in rows], root, _with_defaults)
     begun = read_configs(root)
-    asked = assign_folders(arguments.runs, arguments, alone=alone)
+    runs = _assign_folders(arguments.runs, arguments, alone=alone)
+    asked = [(run, request(run)) for run in runs]
     left = incomplete(asked, root, _with_defaults, arguments.compared)
     for run in left:
         folder = Path(run.settings.out)
@@ -73,9 +84,9 @@ def prepare_folder(
     return left
 
 
-def _asked(run: Run, *, resume: bool) -> RequestedRun:
+def _request_run(run: Run, *, with_hash: bool) -> RequestedRun:
     settings = run.settings.to_run_config() | {NUM_CLIENTS: run.num_clients}
-    if resume:
+    if with_hash:
         settings[DATA_HASH] = hash_server_data(run.settings)
     last = {"round": run.settings.num_rounds}
     return RequestedRun(Path(run.settings.out), settings, last)

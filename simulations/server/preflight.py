@@ -29,13 +29,8 @@ class Decision:
     model_bytes: int = 0
 
 
-def check_task(settings: Settings, decision: Decision | None = None) -> Iterator[str]:
-    """Yield the lines for the log about a custom task.
-
-    Without a `decision`, this function calls `decide_task`, and yields its warning too.
-    """
-    is_new = decision is None
-    decision = decision or decide_task(settings)
+def check_task(settings: Settings, decision: Decision) -> Iterator[str]:
+    """Check the augmentation, and yield the lines for the log about a custom task."""
     spec, num_classes = decision.spec, len(decision.spec.labels)
     check_augmentation(settings.augment, spec.shape)
     if is_source(settings.dataset):
@@ -55,8 +50,6 @@ def check_task(settings: Settings, decision: Decision | None = None) -> Iterator
             f"Model {settings.model} has one output between 0 and 1, which is read as "
             f"the probability of the class {(spec.class_names or spec.labels)[1]!r}."
         )
-    if is_new and decision.warning:
-        yield f"Warning: {decision.warning}"
 
 
 def decide_task(settings: Settings) -> Decision:

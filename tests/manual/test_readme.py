@@ -121,9 +121,8 @@ def test_the_opening_links_to_each_task_that_misses_its_bound():
     assert "within 0.5 percentage points" in opening
     results = {name: catalog.load_results(name) for name in catalog.BENCHMARKS}
     assert "lose more](docs/benchmarks.md#where-the-default-loses-accuracy)" in opening
-    section = BENCHMARKS.split("### Where the default loses accuracy")[1].split("## ")[
-        0
-    ]
+    _, rest = BENCHMARKS.split("### Where the default loses accuracy")
+    section, _, _ = rest.partition("## ")
     listed = re.findall(r"^\| `(.+?)`", section, re.MULTILINE)
     assert listed == [task for _, task in losses.list_losses(results)]
     typical = list_typical_results(results)

@@ -27,7 +27,7 @@ from simulations.report.notes import notes
 from simulations.report.summary import read_summaries
 from simulations.runner.in_process import train_over_loopback
 from simulations.runner.main import main
-from simulations.server.preflight import check_task
+from simulations.server.preflight import check_task, decide_task
 from simulations.storage.results import RunFolder
 
 IMPORTANCE = "md_weighted_greedy(fraction=0.3, limit=1.0, steps=2) >> natural()"
@@ -139,7 +139,7 @@ def test_a_builder_gets_the_arguments_that_it_takes(expression, shape, tmp_path)
 )
 def test_a_mismatch_is_explained_before_the_run(expression, cause, tmp_path):
     with pytest.raises(SimulationError, match=cause):
-        list(check_task(Settings(model=write_builder(tmp_path, expression))))
+        decide_task(Settings(model=write_builder(tmp_path, expression)))
 
 
 class Checkpointed(nn.Sequential):
@@ -201,9 +201,8 @@ def test_a_model_may_create_tensors_on_the_gpu(tmp_path, monkeypatch):
 
 
 def test_surplus_outputs_are_reported(tmp_path):
-    (line,) = check_task(
-        Settings(model=write_builder(tmp_path, "lambda: flat(64, 99)"))
-    )
+    settings = Settings(model=write_builder(tmp_path, "lambda: flat(64, 99)"))
+    (line,) = check_task(settings, decide_task(settings))
     assert "99 outputs, but the data have only 10 classes" in line
 
 

@@ -100,6 +100,19 @@ def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figu
     assert "largest class" not in text
 
 
+@pytest.mark.parametrize(
+    ("strategy", "rates"),
+    [
+        ("fedavg", "--lr 0.5"),
+        ("fedadam", "--lr 0.5, --server-lr 1"),
+        ("mine.py:Mine", "--lr 0.5"),
+    ],
+)
+def test_a_run_that_fails_to_learn_names_its_rates(strategy, rates, tmp_path, figures):
+    write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1), strategy=strategy, lr=0.5)
+    assert f"may not suit the task: {rates}." in report(tmp_path)[0]
+
+
 def test_rounds_of_an_older_release_do_not_count_as_zero(tmp_path, figures):
     write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1))
     folder = RunFolder(tmp_path / "run" / "seed-0")

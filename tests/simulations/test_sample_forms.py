@@ -21,7 +21,7 @@ from simulations.local.training import evaluate, loss_gradient
 from simulations.runner.in_process import train_over_loopback
 from simulations.runner.resuming import with_stored_form
 from simulations.server import rounds
-from simulations.server.preflight import check_task, decide_task
+from simulations.server.preflight import decide_task
 from simulations.storage.results import (
     RunFolder,
     changed_settings,
@@ -108,9 +108,16 @@ def test_tensors_keep_their_axes_dtype_and_values(x, define, tmp_path):
 def test_auto_prefers_unchanged_tensors(x, build, form, warns, define):
     settings = define(x, build)
     assert decide_task(settings).spec.form == form
-    assert "".join(check_task(settings)).count("--samples converted") == warns
+    assert decide_task(settings).warning.count("--samples converted") == warns
     assert not decide_task(replace(settings, samples=form)).warning
     assert decide_task(replace(settings, model="mlp")).spec.form == "converted"
+
+
+def test_the_command_warns_once_if_the_form_matters(define, simulate):
+    settings = define(PIXELS, record_into([]))
+    flags = f"--dataset {settings.dataset} --model {settings.model} --engine loopback"
+    flags += " --num-clients 2 --num-rounds 1 --batch-size 4 --batch-size 8"
+    assert simulate(flags).count(f"Warning: {decide_task(settings).warning}\n") == 1
 
 
 def test_an_error_shows_both_forms(define):

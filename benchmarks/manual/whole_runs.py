@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from simulations.experiments import EXPERIMENTS
-from simulations.report.summary import Summary
 
 from .policy import Setup
 from .results import (
@@ -21,22 +20,21 @@ from .simulating import simulate_run
 
 _BASELINE, _DEFAULT = "uncompressed", "default"
 #: Each experiment's title in the README, and its measured rows and seeds.
-TASKS = {"niid-bench": ("Fashion-MNIST, 10 clients", (_BASELINE, _DEFAULT), SEEDS[:1])}
+TASKS = {
+    "niid-bench": ("Fashion-MNIST, 10 clients", (_BASELINE, _DEFAULT), SEEDS[:1]),
+    "cifar": ("a small CNN, 100 clients", (_BASELINE, _DEFAULT, "compact"), SEEDS[:3]),
+}
 
 
-def read_figures(summary: Summary) -> Figures:
-    """Return a run's mean and final accuracy, its final loss, and its bytes."""
+def measure(task: str, setting: str, seed: int) -> Figures:
+    """Train one row; return its mean and final accuracy, final loss, and bytes."""
+    summary = simulate_run(EXPERIMENTS[task], setting, seed=seed)
     return {
         "accuracy": 100.0 * summary.last_accuracy,
         "final": 100.0 * summary.accuracy[-1],
         "loss": summary.loss[-1],
         "bytes": summary.bytes_up + summary.bytes_down,
     }
-
-
-def measure(task: str, setting: str, seed: int) -> Figures:
-    """Train one row of an experiment."""
-    return read_figures(simulate_run(EXPERIMENTS[task], setting, seed=seed))
 
 
 def describe(task: str, setting: str, seed: int) -> Setup:

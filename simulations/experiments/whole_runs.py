@@ -39,7 +39,7 @@ NIID_BENCH = Experiment(
 )
 
 CIFAR = Experiment(
-    description="CIFAR-10, 10 of 100 clients (15 CPU minutes per row)",
+    description="CIFAR-10, 10 of 100 clients (12 to 20 CPU minutes per row)",
     num_clients=100,
     common=_COMMON
     | {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from logging import WARNING
-from typing import Any
 
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.serverapp import Grid
@@ -30,44 +29,32 @@ _OTHER_DATA = (
 
 
 class TaskGrid(ForwardingGrid):
-    """Adds a `TaskSpec` to each message, and warns of the first node with other data.
+    """Adds a `TaskSpec` to each message.
 
     A strategy could not add the spec to a registration, at which a client may already
-    build the initial model.
+    build the initial model. A deployment has already coalesced the other records, so
+    the spec travels beside them.
     """
 
     def __init__(self, grid: Grid, spec: TaskSpec) -> None:
         # `Compressed` does not recognize a deployment's grid inside this wrapper.
         super().__init__(with_nonblocking_pull(grid) if is_deployed() else grid)
         self._spec = spec
-        self._has_warned = False
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages and return their IDs."""
         return list(super().push_messages(list(map(self._add_spec, messages))))
-
-    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
-        """Return the replies that have arrived."""
-        return list(map(self._check_reply, super().pull_messages(*args, **kwargs)))
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
         """Send messages, and return their replies."""
         messages = list(map(self._add_spec, messages))
-        replies = super().send_and_receive(messages, timeout=timeout)
-        return list(map(self._check_reply, replies))
+        return super().send_and_receive(messages, timeout=timeout)
 
     def _add_spec(self, message: Message) -> Message:
         message.content[_SPEC_KEY] = self._spec.to_record()
         return message
-
-    def _check_reply(self, reply: Message) -> Message:
-        has_other_data = reply.has_content() and _OTHER_DATA_KEY in reply.content
-        if has_other_data and not self._has_warned:
-            log(WARNING, _OTHER_DATA, reply.metadata.src_node_id)
-            self._has_warned = True
-        return reply
 
 
 class TaskMod(CompressionMod):
@@ -77,13 +64,16 @@ class TaskMod(CompressionMod):
     it, each array of a reply would need its own HTTP request.
     """
 
-    def _handle_request(
+    def __call__(
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
+        """Move the spec into the context, and answer the rest of the message."""
         if _SPEC_KEY in message.content.config_records:
-            context.state[_SPEC_KEY] = message.content[_SPEC_KEY]
+            records = dict(message.content)
+            context.state[_SPEC_KEY] = records.pop(_SPEC_KEY)
+            message.content = RecordDict(records)
         try:
-            return super()._handle_request(message, context, call_next)
+            return super().__call__(message, context, call_next)
         finally:
             context.state.pop(_SPEC_KEY, None)
 
@@ -99,3 +89,12 @@ def read_spec(settings: Settings, context: Context) -> TaskSpec:
 def report_other_data(reply: RecordDict) -> None:
     """Tell the server that this node's data differ, and nothing else about them."""
     reply[_OTHER_DATA_KEY] = ConfigRecord({"differ": True})
+
+
+def warn_of_other_data(replies: Iterable[Message]) -> bool:
+    """Warn of the first node that reports other data; return whether there is one."""
+    for reply in replies:
+        if reply.has_content() and _OTHER_DATA_KEY in reply.content:
+            log(WARNING, _OTHER_DATA, reply.metadata.src_node_id)
+            return True
+    return False

@@ -16,6 +16,7 @@ from fl_lowrank.strategies import Compressed, DiLoCo, FedBuff, Moments
 
 from ..config import Settings
 from ..messages.device_reports import read_devices
+from ..messages.task_messages import warn_of_other_data
 from ..settings.sources import is_source
 from .array_sizes import array_sizes
 from .custom_strategy import build_custom_strategy
@@ -97,11 +98,18 @@ class Annealed(Compressed):
         self.num_lost = 0
         self._settings = settings
         self._model = ArrayRecord()
+        self._has_warned = False
         if isinstance(inner, AnnealedBuffer):  # whose loop bypasses this wrapper
             inner.record_replies = self._record_buffered
 
-    def _record_buffered(self, replies: list[Message]) -> None:
+    def _read_reports(self, replies: list[Message]) -> None:
+        """Record the clients' devices, and warn once if a client has other data."""
         self.devices.update(read_devices(replies))
+        if not self._has_warned:
+            self._has_warned = warn_of_other_data(replies)
+
+    def _record_buffered(self, replies: list[Message]) -> None:
+        self._read_reports(replies)
         self.num_lost += sum(reply.has_error() for reply in replies)
 
     def configure_train(
@@ -120,7 +128,7 @@ class Annealed(Compressed):
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Record the devices and array sizes of the replies, then aggregate them."""
         replies = list(replies)
-        self.devices.update(read_devices(replies))
+        self._read_reports(replies)
         exact = () if self.uplink is None else self.uplink.exact
         self.array_bytes = array_sizes(self._model, exact, replies)
         aggregated = super().aggregate_train(server_round, replies)

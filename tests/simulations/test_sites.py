@@ -22,6 +22,14 @@ from simulations.server_app import run_federated
 from simulations.storage.results import RunFolder
 
 NAMES = np.array(["ant", "bee", "cat", "secret"])
+FEDBUFF = {"strategy": "fedbuff", "concurrency": 2, "buffer_size": 2}
+
+
+@pytest.fixture(params=["simulated", "deployed"])
+def _both_runtimes(request, monkeypatch):
+    """Also run as in a deployment, which coalesces its messages."""
+    if request.param == "deployed":
+        monkeypatch.setattr(sys, "argv", ["flwr-serverapp"])
 
 
 def write_file(path, classes, brightness=255, dtype=np.uint8, width=4):
@@ -57,9 +65,10 @@ def load_site(settings, source):
         {"initial_model": "seed"},
         {"uplink": "none"},
         {"uplink": "md_weighted_greedy(fraction=0.9, steps=2)"},
-        {"strategy": "fedbuff", "concurrency": 2, "buffer_size": 2},
+        FEDBUFF,
     ],
 )
+@pytest.mark.usefixtures("_both_runtimes")
 def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
     files = write_file(tmp_path / "a", [1, 2]), write_file(tmp_path / "b", [0])
     run_sites(create_settings(tmp_path, **changes), *files)
@@ -75,6 +84,7 @@ def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
     assert "its own HTTP request" not in caplog.text
 
 
+@pytest.mark.usefixtures("_both_runtimes")
 def test_a_site_builds_the_initial_model_from_the_servers_spec(tmp_path):
     server = write_file(tmp_path / "wide", [0, 1, 2], width=64)
     site, sizes = write_file(tmp_path / "a", [1], width=64), {}
@@ -140,6 +150,7 @@ def test_only_the_nodes_log_names_an_unknown_label(tmp_path, caplog):
 
 
 @pytest.mark.parametrize(("classes", "num_warnings"), [([0, 1, 2], 0), ([1, 2], 1)])
+@pytest.mark.usefixtures("_both_runtimes")
 def test_the_server_warns_of_other_data(classes, num_warnings, tmp_path, caplog):
     settings = create_settings(tmp_path, partition="iid")
     own = write_file(tmp_path / "a", classes)
@@ -149,8 +160,10 @@ def test_the_server_warns_of_other_data(classes, num_warnings, tmp_path, caplog)
     assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] >= len(classes) / 3
 
 
-def test_the_server_warns_of_a_dataset_that_is_not_used(tmp_path, caplog):
-    settings = create_settings(tmp_path, partition="iid")
+@pytest.mark.usefixtures("_both_runtimes")
+@pytest.mark.parametrize("changes", [{}, FEDBUFF, FEDBUFF | {"uplink": "none"}])
+def test_the_server_warns_of_a_dataset_that_is_not_used(changes, tmp_path, caplog):
+    settings = create_settings(tmp_path, partition="iid", **changes)
     run_sites(settings, settings.dataset, write_file(tmp_path / "a", [1, 2]))
     assert caplog.text.count("partition='local'") == 1
 

@@ -33,7 +33,7 @@ class TaskGrid(ForwardingGrid):
 
     A strategy could not add the spec to a registration, at which a client may already
     build the initial model. A deployment has already coalesced the other records, so
-    the spec travels beside them.
+    the spec is sent as a separate record.
     """
 
     def __init__(self, grid: Grid, spec: TaskSpec) -> None:

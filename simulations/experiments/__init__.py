@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .digits import DIGITS, DIGITS_COMPARE
 from .experiment import Experiment, Run
-from .families import FAMILIES
+from .families import FAMILIES, FAMILIES_LONG
 from .fashion import (
     FASHION,
     FASHION_DOWNLINK,
@@ -21,6 +21,7 @@ EXPERIMENTS = {
     "digits": DIGITS,
     "digits-compare": DIGITS_COMPARE,
     "families": FAMILIES,
+    "families-long": FAMILIES_LONG,
     "tradeoff": TRADEOFF,
     "niid-bench": NIID_BENCH,
     "cifar": CIFAR,

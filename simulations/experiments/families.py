@@ -5,13 +5,19 @@ sizes, and 20 of them train in each round. The families were tuned on seed 1 to 
 equal uplink bytes; the default chooses its own size. Sparse dithering sends a fifth
 more than the other two even at the end of its range, as ``nu`` must be below 1.
 Compressed runs have the default downlink.
+
+``families-long`` trains the same rows to convergence on all samples. Its last two rows
+select a fifth as many entries, with and without error feedback.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from .experiment import Experiment
 
 _IMPORTANCE = "md_weighted_greedy(fraction=0.15, limit=1.0, steps=2) >> natural()"
+_SPARSER = "md_weighted_greedy(fraction=0.03, limit=1.0, steps=2) >> natural()"
 
 FAMILIES = Experiment(
     description="low-rank, sparse dithering and importance, on 100 non-IID clients",
@@ -39,4 +45,25 @@ FAMILIES = Experiment(
         "so compare the accuracy against the traffic in plot.png, or run the "
         "experiment tradeoff."
     ),
+)
+
+FAMILIES_LONG = replace(
+    FAMILIES,
+    description="the same for 80 rounds, also without error feedback",
+    common={
+        **FAMILIES.common,
+        "train-samples": 0,
+        "fraction-train": 0.1,
+        "num-rounds": 80,
+        "evaluate-every": 4,
+        "lr-end-factor": 0.05,
+    },
+    settings={
+        **FAMILIES.settings,
+        "sparser importance": {"uplink": _SPARSER},
+        "sparser importance without feedback": {
+            "uplink": _SPARSER,
+            "feedback": "plain",
+        },
+    },
 )

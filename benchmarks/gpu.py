@@ -31,8 +31,8 @@ from fl_lowrank.errors import quiet
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
+from simulations.common.devices import NO_GPU, describe_device, set_visible_gpus
 from simulations.errors import SimulationError
-from simulations.local.devices import NO_GPU, describe_device, set_visible_gpus
 from simulations.models import build_model
 from simulations.runner.gpus import place_clients
 from simulations.storage.results import RunFolder

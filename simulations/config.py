@@ -25,17 +25,17 @@ from fl_lowrank.parsing.rules import resolve_auto
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.schedules import Cosine
 
+from .common.devices import DEVICES
 from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
 from .data.custom import FORMS, LOADING_ADVICE
 from .data.partition import HELD_OUT_FRACTION
 from .errors import SimulationError
 from .local.augmentation import AUGMENT_HELP, AUGMENTATIONS
-from .local.devices import DEVICES
 from .local.training import OPTIMIZERS, PRECISIONS
 from .models import MODELS
 from .settings import options
 from .settings.sources import find_file
-from .settings.task import TaskSettings
+from .task import TaskSettings
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 #: The keys that may name the user's own file or module.

@@ -84,6 +84,14 @@ TIERS: tuple[tuple[str, ...], ...] = (
 BOUNDARY = "compat"
 TIER = {name: number for number, names in enumerate(TIERS) for name in names}
 
+#: The folders and modules of `simulations`, from the bottom up.
+SIMULATION_LAYERS = (
+    *("errors", "main", "common", "settings", "data", "models", "local", "task"),
+    *("config", "messages", "client_data", "storage", "server", "experiments"),
+    *("report", "runner", "decentralised", "client_app", "server_app", "papers"),
+    *("loopback", "lossy", "moments", "__main__", "__init__"),
+)
+
 Import = tuple[str, str, int]  # what, level and line
 
 
@@ -175,13 +183,19 @@ def test_storage_imports_no_other_part_of_the_clients() -> None:
                 assert name.startswith(storage) or ".clients" not in name, module
 
 
-def test_simulations_do_not_import_the_papers_package() -> None:
-    older_names = {"simulations/lossy.py", "simulations/moments.py"}
+def test_the_simulations_import_only_their_lower_layers() -> None:
+    upward = set()
     for path in sources("simulations"):
-        where = path.relative_to(ROOT).as_posix()
-        if not where.startswith("simulations/papers/") and where not in older_names:
-            for _, name, line in imports(path.read_text()):
-                assert "papers" not in name.split("."), f"{where}:{line}: {name}"
+        inside = path.relative_to(ROOT / "simulations").with_suffix("").parts
+        assert inside[0] in SIMULATION_LAYERS, f"add {inside[0]} to SIMULATION_LAYERS"
+        higher = SIMULATION_LAYERS[SIMULATION_LAYERS.index(inside[0]) + 1 :]
+        for level, name, _ in imports(path.read_text()):
+            if level == len(inside) or name.startswith("fl_lowrank.simulations."):
+                other = name.removeprefix("fl_lowrank.simulations.").split(".")[0]
+                if other in higher:
+                    upward.add(("/".join(inside), other))
+    # Without Ray, the runner executes both apps in its own processes.
+    assert upward == {("runner/in_process", x) for x in ("client_app", "server_app")}
 
 
 @pytest.mark.parametrize("package", PACKAGES)

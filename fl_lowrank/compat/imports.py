@@ -36,6 +36,11 @@ _RENAMED = {
 }
 #: Inner packages and modules that have moved. Pickled strategies contain the old names.
 _MOVED_INSIDE = {
+    "simulations.local.client_data": "simulations.client_data",
+    "simulations.local.devices": "simulations.common.devices",
+    "simulations.local.seeding": "simulations.common.seeding",
+    "simulations.runner.command": "simulations.common.command",
+    "simulations.settings.task": "simulations.task",
     "strategies.legacy.secure_sum": "strategies.legacy.secure.sums",
     "strategies.legacy.secure_ways": "strategies.legacy.secure.ways",
     "strategies.links": "strategies.messaging",
@@ -60,11 +65,12 @@ _MOVED_INSIDE = {
 _MOVED_INSIDE |= {
     f"simulations.{name}": f"simulations.{folder}.{name}"
     for folder, names in {
-        "local": "client_data devices seeding training",
+        "common": "command devices seeding",
+        "local": "training",
         "messages": "client_failures connecting device_reports task_messages task_spec",
-        "runner": "command speeds",
+        "runner": "speeds",
         "server": "array_sizes preflight rounds server_data strategy trial",
-        "settings": "options sources task",
+        "settings": "options sources",
         "storage": "results",
     }.items()
     for name in names.split()

@@ -15,8 +15,8 @@ from fl_lowrank.parsing.characters import normalize_characters
 from fl_lowrank.parsing.names import split_names
 from fl_lowrank.parsing.rules import parse_rules
 
+from ..common.command import add_folder_flags, check_overrides, output_folder
 from ..errors import SimulationError, match_name
-from ..runner.command import add_folder_flags, check_overrides, output_folder
 from ..settings.options import add_flags
 from .experiments import EXPERIMENTS
 from .graphs import EXAMPLES, read_graph

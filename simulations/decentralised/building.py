@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ..common.devices import DEVICES
 from ..data import Dataset, load_dataset
 from ..errors import SimulationError
 from ..local.augmentation import augment_batch, check_augmentation
-from ..local.devices import DEVICES
 from ..local.training import evaluate, select_device
 from ..models import build_model
 from .client_models import ClientModels

@@ -13,9 +13,9 @@ from typing import Any
 
 from rich.console import Console
 
+from ..common.command import run_command
 from ..errors import SimulationError
 from ..report.main import write_report
-from ..runner.command import run_command
 from ..runner.gpus import use_usable_gpus
 from ..runner.parallel import process_context
 from ..runner.resuming import RequestedRun, runs_to_do

@@ -11,11 +11,11 @@ from fl_lowrank.parsing.names import find
 from fl_lowrank.parsing.values import is_none
 from fl_lowrank.research.mixing.weights import RULES
 
+from ..common.devices import DEVICES
 from ..errors import SimulationError
 from ..local.augmentation import AUGMENT_HELP, AUGMENTATIONS
-from ..local.devices import DEVICES
 from ..settings.options import option
-from ..settings.task import TaskSettings
+from ..task import TaskSettings
 
 #: Settings that belong to one method, and are rejected with the other. `weights` has no
 #: effect with gossip, but is allowed so that it can be set for a complete experiment.

@@ -9,8 +9,8 @@ from typing import Any
 
 from fl_lowrank.defaults import AUTO
 
+from ..common.command import check_overrides
 from ..config import SOURCE_KEYS, Settings, default_run_config
-from ..runner.command import check_overrides
 from ..settings.sources import make_absolute
 from ..storage.results import folder_name, uplink_label
 

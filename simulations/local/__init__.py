@@ -1,1 +1,1 @@
-"""Local training: a client's samples, its device, and the training loop."""
+"""Local training: the training loop, and the augmentation of its batches."""

@@ -16,12 +16,12 @@ from torch.nn import functional
 
 from fl_lowrank.flower.internals import log
 
+from ..common.devices import NO_GPU, find_cuda_problem, is_memory_error
+from ..common.seeding import seed_generators
 from ..errors import SimulationError, choose
 from ..models import is_builtin
 from ..models.outputs import compute_logits, get_device
 from .augmentation import augment_batch
-from .devices import NO_GPU, find_cuda_problem, is_memory_error
-from .seeding import seed_generators
 
 _EVALUATION_BATCH_SIZE = 256
 

@@ -19,8 +19,8 @@ from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
 from fl_lowrank.strategies.incoming.matching import refusal_to_error
 from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 
+from ..common.devices import OUT_OF_MEMORY, is_out_of_memory
 from ..errors import SimulationError, strip_colours
-from ..local.devices import OUT_OF_MEMORY, is_out_of_memory
 
 #: The other codes stand for lost messages and for the faults that a test grid injects.
 _EXCEPTION_CODES = (

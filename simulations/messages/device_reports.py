@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from flwr.app import ConfigRecord, Message
 from torch import Tensor
 
-from ..local.devices import describe_device
+from ..common.devices import describe_device
 
 DEVICE_KEY = "device"
 _MAX_NAME = 100

@@ -12,8 +12,8 @@ from rich.console import Console
 
 from fl_lowrank.parsing import command as typed
 
+from ..common.command import run_command
 from ..errors import SimulationError
-from ..runner.command import run_command
 from ..runner.gpus import use_usable_gpus
 from ..storage.results import folder_name
 from .measured import Measured

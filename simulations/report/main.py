@@ -17,8 +17,8 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
 from fl_lowrank.strategies.ledger import format_size
 
+from ..common.command import run_command
 from ..errors import SimulationError
-from ..runner.command import run_command
 from .array_report import array_table
 from .baseline import SOURCE, baseline_of
 from .differences import Difference, find_baseline, subtract_baseline

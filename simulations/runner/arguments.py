@@ -18,6 +18,7 @@ from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.runtime.user_modules import extend_import_path
 
+from ..common.command import output_folder
 from ..config import SOURCE_KEYS
 from ..data import LOCAL, NATURAL, load_unconverted
 from ..data.partition import count_usable_owners
@@ -33,7 +34,6 @@ from ..settings.sources import (
 )
 from ..storage.results import read_configs
 from .cluster import check_cluster
-from .command import output_folder
 from .earlier_defaults import apply_earlier_defaults
 from .exporting import Export
 from .flags import build_parser, match_experiment, read_num_clients, read_settings

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from ..common.devices import OUT_OF_MEMORY
 from ..errors import SimulationError, strip_colours
-from ..local.devices import OUT_OF_MEMORY
 from ..messages.client_failures import ClientError
 from ..storage.results import LOG_NAME, RunFolder
 

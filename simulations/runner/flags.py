@@ -15,12 +15,12 @@ from fl_lowrank.defaults import (
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.names import find, suggest_name
 
+from ..common.command import FREE, add_folder_flags
 from ..config import Settings, find_key
 from ..errors import SimulationError
 from ..experiments import EXPERIMENTS
 from ..main import COMMANDS, PAPERS
 from ..settings.options import add_flags, given_flags
-from .command import FREE, add_folder_flags
 
 _ENGINES = ("flower", "loopback")
 _DESCRIPTION = """\

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from fl_lowrank.runtime.system import redirect_output
 
+from ..common.devices import set_visible_gpus
 from ..config import Settings
 from ..errors import SimulationError
 from ..experiments import Run
-from ..local.devices import set_visible_gpus
 from ..storage.results import LOG_NAME, RunFolder
 from .failures import raise_recorded_error
 from .gpus import Placement

@@ -11,6 +11,7 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint
 
+from ..common.command import check_unused
 from ..config import Settings
 from ..errors import SimulationError
 from ..experiments import Run
@@ -26,7 +27,6 @@ from ..storage.results import (
     read_configs,
     stored_settings,
 )
-from .command import check_unused
 
 AnyRun = TypeVar("AnyRun")
 

@@ -11,11 +11,11 @@ from flwr.app import ArrayRecord
 from torch import Tensor, nn
 from torch.nn import functional
 
+from ..common.devices import is_device_error, is_memory_error
+from ..common.seeding import seed_generators
 from ..config import Settings
 from ..data import Dataset
 from ..errors import SimulationError
-from ..local.devices import is_device_error, is_memory_error
-from ..local.seeding import seed_generators
 from ..local.training import select_server_device
 from ..messages.task_spec import TaskSpec
 from ..models.outputs import call_model, has_one_output, returns_probability, to_logits

@@ -16,8 +16,8 @@ from typing import Any
 
 from fl_lowrank.runtime.user_modules import extend_import_path, import_file
 
+from ..common.seeding import seed_generators
 from ..errors import SimulationError
-from ..local.seeding import seed_generators
 from .environment import set_variable
 
 #: Tells Flower's processes in which folder the user has started the command.

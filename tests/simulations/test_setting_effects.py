@@ -18,8 +18,8 @@ from simulations.decentralised import driver
 from simulations.decentralised.settings import DecentralisedSettings
 from simulations.errors import SimulationError
 from simulations.runner.in_process import train_over_loopback
-from simulations.settings.task import TaskSettings
 from simulations.storage.results import RunFolder
+from simulations.task import TaskSettings
 
 NUM_CLIENTS = 3
 TASK = {"model": "logistic", "train_samples": 120}

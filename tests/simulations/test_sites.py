@@ -12,10 +12,10 @@ from PIL import Image
 
 from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.client_app import app
+from simulations.client_data import load_samples
 from simulations.config import Settings
 from simulations.data.custom import Classes
 from simulations.errors import SimulationError
-from simulations.local.client_data import load_samples
 from simulations.messages.task_spec import TaskSpec
 from simulations.server.preflight import decide_task
 from simulations.server_app import run_federated

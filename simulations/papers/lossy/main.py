@@ -13,8 +13,8 @@ from rich.table import Table
 
 from fl_lowrank.parsing import command
 
+from ...common.command import run_command
 from ...errors import SimulationError
-from ...runner.command import run_command
 from .cases import COMMIT_RULES, SCENARIOS, SETTINGS, LossyProblem, run
 from .descent import Descent
 

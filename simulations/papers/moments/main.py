@@ -14,7 +14,7 @@ from rich.table import Table
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
 
-from ...runner.command import run_command
+from ...common.command import run_command
 from ...settings.options import add_flags
 from .claims import judge
 from .figures import write_figure

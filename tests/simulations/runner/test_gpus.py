@@ -14,8 +14,9 @@ import torch
 from rich.console import Console
 
 from simulations import client_app
+from simulations.common import devices
 from simulations.errors import SimulationError
-from simulations.local import devices, training
+from simulations.local import training
 from simulations.main import main
 from simulations.runner import gpus
 from simulations.runner import main as runner

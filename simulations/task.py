@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-from ..data import DATASETS
-from ..models import MODELS
-from .options import Options, option
+from .data import DATASETS
+from .models import MODELS
+from .settings.options import Options, option
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -12,14 +12,14 @@ from torch import Tensor
 
 from fl_lowrank.flower.internals import log
 
-from ..config import Settings
-from ..data import LOCAL, Dataset, load_unconverted, partition_dataset
-from ..data.custom import Classes, CustomDataset, Role
-from ..data.partition import Indices, count_held_out
-from ..errors import SimulationError
-from ..messages.connecting import PartitionInfo
-from ..messages.task_spec import TaskSpec, get_classes
-from ..settings.sources import is_source, make_absolute
+from .config import Settings
+from .data import LOCAL, Dataset, load_unconverted, partition_dataset
+from .data.custom import Classes, CustomDataset, Role
+from .data.partition import Indices, count_held_out
+from .errors import SimulationError
+from .messages.connecting import PartitionInfo
+from .messages.task_spec import TaskSpec, get_classes
+from .settings.sources import is_source, make_absolute
 
 
 def load_samples(

@@ -1,0 +1,1 @@
+"""Helpers that all other folders of the simulations may import."""

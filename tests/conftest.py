@@ -14,6 +14,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
@@ -171,6 +172,22 @@ def _disable_fsync() -> Iterator[None]:
     """Skip ``fsync``, since files of tests need not survive a power failure."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda fd: None)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _empty_dataset_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hide the user's downloaded datasets, but keep other caches, such as of fonts."""
+    from simulations.data.download import cache_folder
+
+    datasets, caches = cache_folder(), tmp_path_factory.mktemp("caches")
+    # The user may have no caches, or on Windows no right to create links.
+    with suppress(OSError):
+        for entry in datasets.parent.iterdir():
+            if entry != datasets:
+                (caches / entry.name).symlink_to(entry)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CACHE_HOME", str(caches))
         yield
 
 

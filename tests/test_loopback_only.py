@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from simulations.data.download import cache_folder
 from tests.loopback_only.sitecustomize import LOG_VARIABLE
 
 OTHER = "host.invalid"
@@ -54,6 +55,27 @@ def test_this_machine_is_allowed(log: Path) -> None:
     sys.audit("socket.connect", None, "/run/a.sock")
     sys.audit("socket.getaddrinfo", None, 80, 0, 0, 0)
     assert not log.exists()
+
+
+@pytest.mark.parametrize("is_exempt", [False, True])
+def test_no_test_may_download_a_dataset_from_another_host(
+    is_exempt: bool, log: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from torchvision.datasets.utils import USER_AGENT
+
+    if is_exempt:
+        monkeypatch.setenv(LOG_VARIABLE, "")
+    headers = {"User-agent": USER_AGENT}
+    sys.audit("urllib.Request", "http://127.0.0.1:8000/a9a", None, headers, "GET")
+    sys.audit("urllib.Request", f"https://{OTHER}/model", None, {}, "GET")
+    with pytest.raises(ConnectionRefusedError, match=OTHER):
+        sys.audit("urllib.Request", f"https://{OTHER}/a9a", None, headers, "GET")
+    assert log.exists() != is_exempt
+
+
+def test_the_dataset_cache_is_empty(tmp_path_factory: pytest.TempPathFactory) -> None:
+    assert cache_folder().is_relative_to(tmp_path_factory.getbasetemp())
+    assert not list(cache_folder().glob("*"))
 
 
 @pytest.mark.parametrize("inherits", [True, False])

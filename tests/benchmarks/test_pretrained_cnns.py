@@ -6,10 +6,12 @@ import pytest
 
 from benchmarks.manual.first_messages import measure
 from fl_lowrank.downlink.target import Target
+from simulations.data.dataset import data_folder
 
 pytestmark = [pytest.mark.slow, pytest.mark.network]
 
 
+@pytest.mark.skipif(not data_folder(), reason="needs CIFAR-10")
 def test_a_first_copy_of_mobilenet_keeps_its_logits():
     with mock.patch.object(Target, "typical_numel", 1):  # equal limits for all sizes
         equal = measure("MobileNetV3-small", "default")

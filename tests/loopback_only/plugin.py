@@ -43,6 +43,6 @@ def _fail_on_refused_hosts(request: pytest.FixtureRequest) -> Iterator[None]:
         log.write_text("", "utf-8")
         pytest.fail(
             f"expected no contact with other hosts, found:\n{refused}Keep the test on "
-            "this machine, or mark it `network` if it must download something.",
+            "this machine, or mark it `network` if it must download a model.",
             pytrace=False,
         )

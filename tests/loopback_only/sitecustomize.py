@@ -6,6 +6,9 @@ file that `LOG_VARIABLE` names, because libraries often ignore the error. The ho
 inactive while that variable is empty. Sockets of native code, such as gRPC's, raise no
 audit events and are not covered.
 
+A second hook refuses to download a dataset from another host. That hook is always
+active, and sees the address itself, so a proxy on this machine makes no difference.
+
 Only the standard library is imported, since tests also start other environments.
 """
 
@@ -22,12 +25,15 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NoReturn
+from urllib.parse import urlsplit
 
 LOG_VARIABLE = "FL_LOWRANK_REFUSED_HOSTS"
 FOLDER = os.path.dirname(os.path.abspath(__file__))
 
 _OWN_NAMES = {"", "localhost", socket.gethostname().lower()}
+#: All datasets are downloaded through torchvision, which sends this user agent.
+_DATASET_AGENT = "pytorch/vision"
 #: The audit events that name a host, and the index of the host or address in each.
 _EVENTS = {
     "socket.connect": 1,
@@ -60,7 +66,7 @@ def _is_own(host: str) -> bool:
 
 
 def _refuse_other_hosts(event: str, arguments: tuple[Any, ...]) -> None:
-    if event not in _EVENTS or not (log := os.environ.get(LOG_VARIABLE)):
+    if event not in _EVENTS or not os.environ.get(LOG_VARIABLE):
         return
     host = arguments[_EVENTS[event]]
     if isinstance(host, tuple):
@@ -69,10 +75,22 @@ def _refuse_other_hosts(event: str, arguments: tuple[Any, ...]) -> None:
         return
     if isinstance(host, bytes):
         host = host.decode(errors="replace")
-    if not isinstance(host, str) or _is_own(host):
-        return
-    with open(log, "a", encoding="utf-8") as file:
-        print(f"{host} ({event} in {os.path.basename(sys.argv[0])})", file=file)
+    if isinstance(host, str) and not _is_own(host):
+        _refuse(host, event)
+
+
+def _refuse_dataset_downloads(event: str, arguments: tuple[Any, ...]) -> None:
+    if event == "urllib.Request":
+        address, _, headers, _ = arguments
+        host = urlsplit(address).hostname or ""
+        if _DATASET_AGENT in headers.values() and not _is_own(host):
+            _refuse(host, "download of a dataset")
+
+
+def _refuse(host: str, action: str) -> NoReturn:
+    if log := os.environ.get(LOG_VARIABLE):
+        with open(log, "a", encoding="utf-8") as file:
+            print(f"{host} ({action} in {os.path.basename(sys.argv[0])})", file=file)
     raise ConnectionRefusedError(f"tests may contact only this machine, found {host}")
 
 
@@ -110,6 +128,7 @@ def _run_hidden_module() -> None:
 
 
 sys.addaudithook(_refuse_other_hosts)
+sys.addaudithook(_refuse_dataset_downloads)
 _guard_subprocesses()
 if __name__ == "sitecustomize":
     _collect_garbage_rarely()

@@ -32,7 +32,7 @@ extensions = [
 ]
 root_doc = "README"
 include_patterns = ["*.md", "docs/**", "examples/*/README.md"]
-# CONTRIBUTING.md only points to docs/contributing.md.
+# CONTRIBUTING.md only points to docs/development/contributing.md.
 exclude_patterns = [".*", "CONTRIBUTING.md", "docs/**html", "runs"]
 
 myst_enable_extensions = ["dollarmath"]

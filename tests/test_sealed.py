@@ -1,8 +1,8 @@
 """Training as in a locked-down container: unknown user, no network, one volume.
 
 The app in `examples/quickstart` trains on the clients' data files, with the variables
-of the Dockerfile in docs/containers.md. It runs once with the installed wheel, and once
-with a vendored copy of fl-lowrank.
+of the Dockerfile in docs/how-to/containers.md. It runs once with the installed wheel,
+and once with a vendored copy of fl-lowrank.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ print(fl_lowrank.__file__)
 
 def environment(volume: Path) -> Iterator[str]:
     """Yield the variables of the manual's Dockerfile, with another volume path."""
-    page = (ROOT / "docs" / "containers.md").read_text("utf-8")
+    page = (ROOT / "docs" / "how-to" / "containers.md").read_text("utf-8")
     (line,) = re.findall(r"^ENV (.*FL_LOWRANK_MEMORY_DIR.*)$", page, re.MULTILINE)
     yield from line.replace(DATA, str(volume)).split()
 

@@ -17,7 +17,7 @@ def main() -> None:
     comparison = compare_app(ROOT / "examples" / "quickstart", seeds=3)
     if comparison.is_interrupted or comparison.list_violations():
         raise SystemExit(str(comparison))
-    path = ROOT / "docs" / "compare.md"
+    path = ROOT / "docs" / "reference" / "compare.md"
     before, rest = path.read_text("utf-8").split(_COMMAND)
     after = rest[rest.index("```") :]
     parts = str(comparison).split("\n\n")

@@ -68,7 +68,7 @@ SCORES = {
     ),
     "privacy": Scores("#local-differential-privacy", _BY_FLAG, key="sensitivity"),
     "secure": Scores("#secure-aggregation", _BY_METHOD),
-    "tradeoff": Scores("simulations.md#accuracy-against-bytes", _BY_ROW),
+    "tradeoff": Scores("guide/simulations.md#accuracy-against-bytes", _BY_ROW),
 }
 
 

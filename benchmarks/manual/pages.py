@@ -12,7 +12,8 @@ from .tradeoff import draw_families
 
 PAGES = (
     ROOT / "README.md",
-    *(ROOT / "docs" / f"{name}.md" for name in ("benchmarks", "limits", "simulations")),
+    ROOT / "docs" / "benchmarks.md",
+    *(ROOT / "docs" / "guide" / f"{name}.md" for name in ("limits", "simulations")),
 )
 #: The function that draws each picture. A file has the name of its benchmark.
 PICTURES = {

@@ -264,7 +264,7 @@ def summarize_cpu_time(results: Mapping[str, Results]) -> str:
     """Return the README's sentence on the CPU time."""
     return (
         f"If clients train only briefly, a run takes **{_format_cpu_factors(results)} "
-        "times** plain Flower's [CPU time](docs/limits.md#costs).\n"
+        "times** plain Flower's [CPU time](docs/guide/limits.md#costs).\n"
     )
 
 
@@ -274,11 +274,12 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
         1.0 / results["large-models"].compute_ratio(f"{end}_ram", model=ram.GPT2)
         for end in ("server", "client")
     )
-    cpu_time = _link("CPU time", "accuracy-and-traffic", "")
+    cpu_time = _link("CPU time", "accuracy-and-traffic", "../")
     return (
         f"- {cpu_time}: {_format_cpu_factors(results)} times that of plain "
         "Flower, if clients train only briefly.\n"
-        f"- {_link('RAM', 'ram-and-cpu-time', '')}: with GPT-2, {server:.0%} of plain "
+        f"- {_link('RAM', 'ram-and-cpu-time', '../')}: with GPT-2, "
+        f"{server:.0%} of plain "
         f"Flower's on the server, and {client:.0%} on a client.\n"
         f"- {_describe_import_cost(results['fresh-processes'])}\n"
     )
@@ -290,7 +291,7 @@ def _describe_import_cost(runs: Results) -> str:
     mbit = runs.compute_break_even("cpu_seconds", **app)
     millions = 10.0 / mbit * fresh_processes.count_weights(app) / 1e6
     return (
-        f"{_link('Importing PyTorch', 'a-new-process-for-each-message', '')}: on a "
+        f"{_link('Importing PyTorch', 'a-new-process-for-each-message', '../')}: on a "
         f"SuperNode, an app that does not use PyTorch needs {added:.0f} s more CPU "
         "time for each message with a model. We estimate that its rounds get shorter "
         f"from about {millions:.1f} million float32 weights on a link of 10 Mbit/s. "

@@ -2,7 +2,8 @@
 
 The server adds a `Plan` to the message that asks for masked arrays. The client's mod
 replaces these arrays by one frame, and keeps the bits that the frame omits, for which
-the server may ask in a second request. docs/wire-format.md describes the bytes.
+the server may ask in a second request. docs/development/wire-format.md describes the
+bytes.
 
 Nothing here sees a client's update: all results are functions of the masked reply, and
 of what the server has sent.

@@ -1,4 +1,4 @@
-"""Finds the entries of a compressed array that docs/guarantees.md protects."""
+"""Finds a compressed array's entries that docs/reference/guarantees.md protects."""
 
 from __future__ import annotations
 

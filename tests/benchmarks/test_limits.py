@@ -1,4 +1,4 @@
-"""The limitations in docs/limits.md exist, and their settings remove them."""
+"""The limitations in docs/guide/limits.md exist, and their settings remove them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The plans of a reply's arrays: the table in docs/lossless-arrays.md."""
+"""The plans of a reply's arrays: the table in docs/reference/lossless-arrays.md."""
 
 from __future__ import annotations
 

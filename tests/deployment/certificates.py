@@ -7,7 +7,7 @@ import re
 import subprocess
 from pathlib import Path
 
-_PAGE = Path(__file__).parents[2] / "docs" / "deployment.md"
+_PAGE = Path(__file__).parents[2] / "docs" / "guide" / "deployment.md"
 
 
 def make_certificates(home: Path) -> Path:

@@ -27,7 +27,9 @@ from tests.support import legacy_runs
 from tests.support.digit_apps import X, Y, accuracy, sgd
 from tests.support.small_runs import logged, partition_of
 
-PAGE = (Path(__file__).parents[2] / "docs" / "compressors.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "compressors.md").read_text(
+    "utf-8"
+)
 FAMILIES = "low-rank", "sparse dithering", "importance"
 NUM_CLIENTS, NUM_ROUNDS = 3, 7
 DATA = [(X[i:900:NUM_CLIENTS], Y[i:900:NUM_CLIENTS]) for i in range(NUM_CLIENTS)]

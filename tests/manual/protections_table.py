@@ -10,7 +10,7 @@ from fl_lowrank.downlink.precision import REFACTORED_NMSE, START_NMSE
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 
-PAGE = Path(__file__).parents[2] / "docs" / "presets.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "presets.md"
 _TABLE = re.compile(r"^(<!-- protections: (.*) -->\n)(?:\|.*\n)*", re.MULTILINE)
 
 
@@ -106,14 +106,14 @@ _UPLINK = (
         "Only if you set `most=`.",
     ),
     (
-        "[Bit limit](how-it-works.md#the-bit-limit): the bits per entry that a large "
-        "model spends on its error target",
+        "[Bit limit](../development/how-it-works.md#the-bit-limit): the bits per entry "
+        "that a large model spends on its error target",
         lambda p: f"{p.protections.max_bits:g}" if p.protections.max_bits else "any",
         "No limit.",
     ),
     (
         "The compressor under [client-side clipping]"
-        "(privacy.md#central-differential-privacy)",
+        "(../how-to/privacy.md#central-differential-privacy)",
         lambda p: "top-k",
         "`SettingError` if it could increase an update's norm.",
     ),

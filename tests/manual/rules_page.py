@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fl_lowrank.plan.rules import Reason
 
-PAGE = Path(__file__).parents[2] / "docs" / "lossless-arrays.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "lossless-arrays.md"
 #: A table's mark names its first and its last reason.
 _TABLE = re.compile(r"^(<!-- reasons: (\S+)\.\.(\S+) -->\n)(?:\|.*\n)*", re.MULTILINE)
 #: Settings and wildcards, which Markdown must show as code.

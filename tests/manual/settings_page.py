@@ -1,4 +1,4 @@
-"""Generate docs/settings.md: ``python -m tests.manual.settings_page``."""
+"""Generate docs/reference/settings.md: ``python -m tests.manual.settings_page``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fl_lowrank import defaults
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger
 
-PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 #: The classes and methods whose parameters the page lists.
 DOCUMENTED: tuple[Callable[..., Any], ...] = (
     Compressed,
@@ -27,7 +27,7 @@ _INTRODUCTION = """\
 
 # Settings and metrics
 
-For advice, see [Checking and tuning](tuning.md). For
+For advice, see [Checking and tuning](../guide/tuning.md). For
 the syntax of compressors and rules, see [Spec strings](spec-strings.md).
 """
 _PRESET_ROWS = "".join(
@@ -57,7 +57,7 @@ _ENVIRONMENT = """\
 | `TMPDIR` | the folder of temporary files |
 | `FL_LOWRANK_SHARD_BYTES` | the [shard size](client-state.md#large-models) |
 | `FL_LOWRANK_IMPORT` | comma-separated modules with custom compressors |
-| `FL_LOWRANK_DATA` | the folder of the [simulations'](simulations.md) datasets |
+| `FL_LOWRANK_DATA` | the folder of the [datasets](../guide/simulations.md#datasets) |
 | `XDG_CACHE_HOME` | where datasets are downloaded otherwise |
 """
 _LEDGER = """\

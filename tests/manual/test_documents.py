@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = sorted(
-    [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*/*.md")]
+    [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/*.md")]
 )
 
 _CODE = re.compile(r"^( *)(```|~~~).*?^\1\2", re.DOTALL | re.MULTILINE)
@@ -50,5 +50,6 @@ def test_links_resolve(path: Path) -> None:
 
 def test_the_index_lists_every_page() -> None:
     listed = _LINK.findall((ROOT / "docs" / "index.md").read_text(encoding="utf-8"))
-    pages = {path.name for path in ROOT.glob("docs/*.md")}
+    docs = ROOT / "docs"
+    pages = {path.relative_to(docs).as_posix() for path in docs.rglob("*.md")}
     assert pages - set(listed) == {"index.md"}

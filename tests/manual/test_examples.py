@@ -81,28 +81,28 @@ def create_fedavg():
 
 
 def test_the_example_of_the_guarantees_holds(caplog):
-    run_block("guarantees.md", "import torch")
-    assert_quoted("guarantees.md", "Clients sent", caplog.text)
+    run_block("reference/guarantees.md", "import torch")
+    assert_quoted("reference/guarantees.md", "Clients sent", caplog.text)
 
 
 def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
     strategy = federate(Compressed(create_fedavg(), seed=0), num_rounds=4)
-    assert_quoted("downlink.md", "the initial model makes up", caplog.text)
-    run_block("downlink.md", "ledger.rounds()", strategy=strategy)
-    assert_quoted("downlink.md", " bytes\n", capsys.readouterr().out)
-    run_block("lossless-arrays.md", "ledger.arrays()[", strategy=strategy)
+    assert_quoted("reference/downlink.md", "the initial model makes up", caplog.text)
+    run_block("reference/downlink.md", "ledger.rounds()", strategy=strategy)
+    assert_quoted("reference/downlink.md", " bytes\n", capsys.readouterr().out)
+    run_block("reference/lossless-arrays.md", "ledger.arrays()[", strategy=strategy)
     assert capsys.readouterr().out.splitlines()[0].endswith("compressed initial")
 
 
 def test_the_log_explains_an_array_that_clients_keep(caplog):
     own = torch.randn(128, 128)
     federate(Compressed(create_fedavg(), seed=0), lambda _: own)
-    assert_quoted("lossless-arrays.md", "cost most", caplog.text)
+    assert_quoted("reference/lossless-arrays.md", "cost most", caplog.text)
 
 
 def test_a_small_model_in_float64_saves_bytes_only_on_request(caplog):
     strategy = federate(Compressed(create_fedavg(), seed=0), dtype=torch.float64)
-    assert_quoted("presets.md", "small and in float64", caplog.text)
+    assert_quoted("reference/presets.md", "small and in float64", caplog.text)
     assert strategy.ledger.compute_ratio("up") == pytest.approx(1.0, abs=0.01)
 
     strategy = Compressed(create_fedavg(), uplink="f16()", downlink="f16()", seed=0)
@@ -116,8 +116,8 @@ def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):
 
     mods = [CompressionMod(memory=FileHome(tmp_path))]
     federate(Compressed(create_fedavg(), seed=0), mods=mods, evaluate_fn=delete_state)
-    assert_quoted("client-state.md", "its request again", caplog.text)
-    assert_quoted("client-state.md", "keeps losing", caplog.text)
+    assert_quoted("reference/client-state.md", "its request again", caplog.text)
+    assert_quoted("reference/client-state.md", "keeps losing", caplog.text)
 
 
 def test_client_side_clipping_logs_its_defaults(caplog):
@@ -125,9 +125,11 @@ def test_client_side_clipping_logs_its_defaults(caplog):
         "Compressed": Compressed,
         "FedAvg": create_fedavg,
     }
-    strategy = run_block("privacy.md", "ClientSideFixedClipping", **names)["strategy"]
+    strategy = run_block("how-to/privacy.md", "ClientSideFixedClipping", **names)[
+        "strategy"
+    ]
     federate(strategy, mods=[CompressionMod(), fixedclipping_mod])
-    assert_quoted("privacy.md", "relies on client-side clipping", caplog.text)
+    assert_quoted("how-to/privacy.md", "relies on client-side clipping", caplog.text)
     assert strategy.ledger.compute_ratio("up") == pytest.approx(3.0, abs=0.3)
 
 
@@ -137,20 +139,20 @@ def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
         return weight + update / update.norm()
 
     federate(Compressed(create_fedavg(), seed=0), take_clipped_step)
-    assert_quoted("privacy.md", "the same norm", caplog.text)
+    assert_quoted("how-to/privacy.md", "the same norm", caplog.text)
 
 
 @pytest.fixture
 def quickstart(monkeypatch, tmp_path):
     """Return the names of the quickstart's two apps, and its run config."""
     task = types.ModuleType("task")
-    vars(task).update(run_block("quickstart.md", "def build_model"))
+    vars(task).update(run_block("guide/quickstart.md", "def build_model"))
     monkeypatch.setitem(sys.modules, "task", task)
     monkeypatch.setattr(Path, "home", lambda: tmp_path)
-    project = tomllib.loads(find_block("quickstart.md", "[tool.flwr.app]"))
+    project = tomllib.loads(find_block("guide/quickstart.md", "[tool.flwr.app]"))
     return (
-        run_block("quickstart.md", "ClientApp(mods"),
-        run_block("quickstart.md", "ServerApp()"),
+        run_block("guide/quickstart.md", "ClientApp(mods"),
+        run_block("guide/quickstart.md", "ServerApp()"),
         project["tool"]["flwr"]["app"]["config"],
     )
 
@@ -161,13 +163,13 @@ def test_the_app_of_the_quickstart_trains(caplog, quickstart):
         LoopbackGrid(client["app"], 3), Context(1, 0, {}, RecordDict(), config)
     )
     assert float(re.findall(r"'accuracy': '?([\d.e-]+)", caplog.text)[-1]) > 0.85
-    assert_quoted("quickstart.md", "Clients sent", caplog.text)
+    assert_quoted("guide/quickstart.md", "Clients sent", caplog.text)
 
 
 def test_the_app_of_the_deployment_guide_resumes(caplog, quickstart, tmp_path):
     client, names, _ = quickstart
     names["app"] = ServerApp()
-    server = run_block("deployment.md", "@app.main()", **names)["app"]
+    server = run_block("guide/deployment.md", "@app.main()", **names)["app"]
     for num_rounds in 2, 4:
         context = Context(1, 0, {}, RecordDict(), {"num-rounds": num_rounds})
         server(LoopbackGrid(client["app"], 2), context)
@@ -180,7 +182,7 @@ def test_the_advice_for_lost_accuracy_is_more_precise_in_every_round():
     def add_noise(weight):
         return step(weight) + 0.02 * torch.randn_like(weight)
 
-    advice = find_block("tuning.md", 'preset="precise"')
+    advice = find_block("guide/tuning.md", 'preset="precise"')
     names = {"Compressed": Compressed, "FedAvg": create_fedavg}
     exec(advice, names)
     errors = []

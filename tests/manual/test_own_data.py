@@ -19,7 +19,9 @@ from simulations.runner.in_process import train_over_loopback
 from simulations.storage.results import RunFolder
 from tests.support import simulation_runs
 
-PAGE = (Path(__file__).parents[2] / "docs" / "own-data.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "own-data.md").read_text(
+    "utf-8"
+)
 NPZ, TABLE, IMAGES, SITES = re.findall(
     r"```python\n([^`]*)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
 )

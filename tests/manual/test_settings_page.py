@@ -1,4 +1,4 @@
-"""docs/settings.md is up to date, and covers every setting and metric."""
+"""docs/reference/settings.md is up to date, and covers every setting and metric."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.manual.settings_page import DOCUMENTED, PAGE, entries, parameters, re
 
 def test_the_page_matches_the_docstrings() -> None:
     assert PAGE.read_text(encoding="utf-8") == render(), (
-        "regenerate docs/settings.md with python -m tests.manual.settings_page"
+        "regenerate the page with python -m tests.manual.settings_page"
     )
 
 

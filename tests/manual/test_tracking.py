@@ -19,7 +19,7 @@ from tests.support.sources import ROOT
 
 pytestmark = pytest.mark.ci
 
-PAGE = (ROOT / "docs" / "tracking.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "how-to" / "tracking.md").read_text("utf-8")
 WRITER, MESSAGE_API, LEGACY_ON_CLIENTS, LEGACY_ON_SERVER = re.findall(
     r"```python\n(.*?)```", PAGE, re.DOTALL
 )

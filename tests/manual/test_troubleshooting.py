@@ -1,4 +1,4 @@
-"""The messages that docs/troubleshooting.md quotes exist in the source."""
+"""The messages that docs/reference/troubleshooting.md quotes exist in the source."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ _TABLE = re.compile(r"^\| Message \|.*\n\|---.*\n((?:\|.*\n)+)", re.MULTILINE)
 
 def quoted_fragments() -> list[str]:
     """Return the quoted messages, split at each "..." that stands for a value."""
-    page = (ROOT / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "troubleshooting.md").read_text(
+        encoding="utf-8"
+    )
     cells = [row.split("|")[1] for t in _TABLE.findall(page) for row in t.splitlines()]
     quotes = [quote for cell in cells for quote in re.findall(r"`([^`]+)`", cell)]
     return [part.strip() for quote in quotes for part in quote.split("...")]
@@ -40,4 +42,4 @@ def test_quoted_messages_exist_in_the_source() -> None:
     fragments, source = quoted_fragments(), source_strings()
     assert fragments
     missing = [fragment for fragment in fragments if fragment not in source]
-    assert not missing, "update these quotes in docs/troubleshooting.md"
+    assert not missing, "update these quotes in docs/reference/troubleshooting.md"

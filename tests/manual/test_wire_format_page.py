@@ -1,4 +1,4 @@
-"""The example and the versions in docs/wire-format.md are true."""
+"""The example and the versions in docs/development/wire-format.md are true."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import apply_links, fingerprint
 from fl_lowrank.protocol_versions import NEWEST
 
-PAGE = (Path(__file__).parents[2] / "docs" / "wire-format.md").read_text("utf-8")
+PAGE = (
+    Path(__file__).parents[2] / "docs" / "development" / "wire-format.md"
+).read_text("utf-8")
 
 
 def test_the_example_decodes_to_the_stated_model() -> None:

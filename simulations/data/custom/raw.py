@@ -16,10 +16,10 @@ _FLOAT32_BYTES = 4
 #: The usual names of the two sets, in order of preference.
 TRAIN_NAMES = ("train", "training")
 TEST_NAMES = ("test", "testing", "val", "valid", "validation")
-TABLE_RECIPE = "fl-lowrank's docs/own-data.md#a-table"
+TABLE_RECIPE = "fl-lowrank's docs/how-to/own-data.md#a-table"
 LOADING_ADVICE = (
     f"For a CSV file or a folder, write a loading function, as in {TABLE_RECIPE} and "
-    "docs/own-data.md#a-folder-of-images."
+    "docs/how-to/own-data.md#a-folder-of-images."
 )
 
 

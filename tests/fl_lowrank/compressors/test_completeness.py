@@ -86,10 +86,12 @@ def test_type_checkers_see_every_export() -> None:
 
 
 def test_every_compressor_has_a_row_in_the_manual() -> None:
-    page = (ROOT / "docs" / "compressors.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "compressors.md").read_text(encoding="utf-8")
     cells = " ".join(row.split("|")[1] for row in page.splitlines() if row[:1] == "|")
     missing = [c.name for c in CLASSES if c is not Then and f"`{c.name}(" not in cells]
-    assert not missing, f"add a row for {missing} to the table in docs/compressors.md"
+    assert not missing, (
+        f"add a row for {missing} to the table in docs/reference/compressors.md"
+    )
 
 
 def test_every_kind_has_a_decoder() -> None:

@@ -26,7 +26,7 @@ from fl_lowrank.tools import checks
 from tests.support import processes
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs" / "custom-compressors.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "how-to" / "custom-compressors.md").read_text("utf-8")
 #: The module and the project file of the page.
 MODULE, PROJECT = (
     re.search(rf"```{kind}\n# {name}\n(.*?)```", PAGE, re.DOTALL)[1]

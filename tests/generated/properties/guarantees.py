@@ -1,4 +1,4 @@
-"""The guarantees of docs/guarantees.md, in both directions and with the step-ahead.
+"""Checks docs/reference/guarantees.md, in both directions and with the step-ahead.
 
 The conditions come from the words of that page, and none from the library.
 """

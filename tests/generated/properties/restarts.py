@@ -1,4 +1,4 @@
-"""Restarts cost bytes, never rounds: the statements of docs/fault-tolerance.md."""
+"""Restarts cost bytes, never rounds, as docs/reference/fault-tolerance.md says."""
 
 from __future__ import annotations
 

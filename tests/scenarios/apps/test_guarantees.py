@@ -1,4 +1,4 @@
-"""Small apps that rely on docs/guarantees.md, beyond the generated federations."""
+"""Small apps that rely on docs/reference/guarantees.md, beyond the generated ones."""
 
 from __future__ import annotations
 

@@ -67,7 +67,9 @@ def test_sites_need_neither_the_servers_data_nor_a_simulation(tmp_path, capsys):
 def test_the_printed_settings_are_those_of_the_manual(capsys, pytestconfig):
     assert simulate("--write-app .") == 0
     text = capsys.readouterr().out
-    page = (pytestconfig.rootpath / "docs" / "simulations.md").read_text("utf-8")
+    page = (pytestconfig.rootpath / "docs" / "guide" / "simulations.md").read_text(
+        "utf-8"
+    )
     lines = [x for x in page.splitlines() if x.startswith(("export ", "test -e"))]
     assert len(lines) == 6
     for line in lines:

@@ -19,7 +19,7 @@ import fl_lowrank as fll
 from fl_lowrank.research.ddp_comm_hooks import CompressionState, compression_hook
 from tests.support.ddp_processes import COUNT, Processes
 
-PAGE = Path(__file__).parents[4] / "docs" / "pytorch.md"
+PAGE = Path(__file__).parents[4] / "docs" / "how-to" / "pytorch.md"
 SHAPES = {"conv": (8, 3, 3, 3), "bias": (8,), "wide": (40, 90), "scalar": ()}
 TOPK = "topk(fraction=0.05) >> natural()"
 #: Starting a process group takes several seconds.
@@ -334,7 +334,7 @@ def test_configuration_mistakes_are_reported_before_training(
 def run_documented_examples(
     rank: int, folder: str
 ) -> tuple[Steps, Steps, dict[str, Tensor]]:
-    """Run the code blocks of docs/pytorch.md in order."""
+    """Run the code blocks of docs/how-to/pytorch.md in order."""
     os.chdir(folder)
     hook, save, loop, one_way = re.findall(
         r"^```python\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.M

@@ -1,4 +1,4 @@
-"""Tests for the `federation` fixture, and for the examples in docs/testing.md."""
+"""Tests for the `federation` fixture, and for the examples in docs/guide/testing.md."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytest_plugins = ["fl_lowrank.tools.testing.fixtures"]
 
 
 def read_examples() -> list[str]:
-    page = (ROOT / "docs" / "testing.md").read_text("utf-8")
+    page = (ROOT / "docs" / "guide" / "testing.md").read_text("utf-8")
     return re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
 
 
@@ -40,7 +40,7 @@ def test_documented_unit_test_passes() -> None:
 def test_documented_tests_pass(tmp_path: Path) -> None:
     _, code = read_examples()
     (tmp_path / "test_app.py").write_text(code)
-    quickstart = (ROOT / "docs" / "quickstart.md").read_text("utf-8")
+    quickstart = (ROOT / "docs" / "guide" / "quickstart.md").read_text("utf-8")
     for name, code in re.findall(
         r"`(\S+)`:\n\n```\w+\n(.*?)```", quickstart, re.DOTALL
     ):

@@ -417,7 +417,9 @@ class Compressed(ForwardedAttributes, Strategy):
         timeout : float, optional
             Seconds to wait for the replies of a round; None waits for all replies.
         train_config, evaluate_config : ConfigRecord, optional
-            The configuration that is sent to the clients.
+            The configuration that is sent to the clients. A resumed run restores the
+            entries that the strategy has changed in place, except those for which you
+            pass a new value. This does not apply to an app's own ``start``.
         evaluate_fn : callable, optional
             Evaluates the global model on the server after each round.
         should_stop : callable, optional
@@ -486,6 +488,7 @@ class Compressed(ForwardedAttributes, Strategy):
             evaluate_fn,
             should_stop,
         )
+        arguments.track_configs(run.progress)
         run.log_sampling_seed()
         arguments.log_header(type(self.inner).__name__, run.progress.arrays)
         self.summary()

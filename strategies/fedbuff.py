@@ -340,6 +340,7 @@ class FedBuff(FedAvg):
         )
         progress = progress or TrainingProgress(ArrayRecord())
         progress.arrays = progress.arrays or initial_arrays
+        plan.track_configs(progress)
         return run_versions(self, plan, progress)
 
 

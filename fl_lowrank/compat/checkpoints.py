@@ -36,7 +36,7 @@ _FEEDBACK_STATE = {
     "trials": {"first": "unknown", "advanced": ()},  # no model has this digest
 }
 _RECOVERY = {"helped": False, "pause": 0, "successes": 0}
-_PROGRESS = {"first": (), "evaluated": True, "app_keys": ()}
+_PROGRESS = {"first": (), "evaluated": True, "app_keys": (), "configs": {}}
 #: A ledger has either its entries, as in early releases, or their totals.
 LEDGER_DEFAULTS = {
     "entries": np.empty(0),

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from fl_lowrank.flower.internals import log
 
 from ..ledger import KEYS_WITH_EVALUATION, METRIC_KEYS, Ledger, select_logged_metrics
+from .configs import ConfigChanges
 
 _TABLES = (
     "train_metrics_clientapp",
@@ -44,6 +45,8 @@ class TrainingProgress:
         Whether the result includes the evaluations of the last round.
     app_keys : frozenset of str
         The keys of the ledger's metrics that the app uses for metrics of its own.
+    configs : dict
+        The changes to the ``"train"`` and the ``"evaluate"`` config.
     """
 
     arrays: ArrayRecord
@@ -52,7 +55,11 @@ class TrainingProgress:
     first: list[str] = field(default_factory=list)
     is_evaluated: bool = False
     app_keys: frozenset[str] = frozenset()
+    configs: dict[str, ConfigChanges] = field(default_factory=dict)
     _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"configs": {}} | state)  # missing before release 0.18
 
     def record_app_keys(self, metrics: MetricRecord) -> None:
         """Reserve the keys of the app's training metrics for the app, in all rounds.
@@ -103,6 +110,7 @@ class TrainingProgress:
             "first": self.first,
             "evaluated": self.is_evaluated,
             "app_keys": sorted(self.app_keys),
+            "configs": {name: x.state_dict() for name, x in self.configs.items()},
         }
 
     def _serialize_table(self, table: str) -> NDArray[np.uint8]:
@@ -129,4 +137,5 @@ class TrainingProgress:
             first=list(plain["first"]),
             is_evaluated=plain["evaluated"],
             app_keys=frozenset(plain["app_keys"]),
+            configs={name: ConfigChanges(x) for name, x in plain["configs"].items()},
         )

@@ -313,6 +313,7 @@ class Decentralised(Clocked):
             evaluate_fn,
             should_stop,
         )
+        plan.track_configs(progress)
         result = run_decentralised_rounds(self, plan, progress, save)
         log(INFO, "%s: %s", self.name, exchange.ledger.summary())
         if not result.arrays:

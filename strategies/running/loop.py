@@ -25,6 +25,7 @@ from fl_lowrank.runtime.default_device import device_of_app
 
 # Strategies that were pickled before release 0.13 look for this class here.
 from ..aggregation.patience import Patience as Patience
+from ..checkpoint.configs import ConfigChanges
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger, select_logged_metrics
 from ..nodes.server_errors import retry_on_server_errors
@@ -49,14 +50,23 @@ class RunArguments:
     def __post_init__(self) -> None:
         retry_on_server_errors(self.grid, self.timeout)
 
+    @property
+    def _configs(self) -> dict[str, ConfigRecord]:
+        return {"train": self.train_config, "evaluate": self.evaluate_config}
+
+    def track_configs(self, progress: TrainingProgress) -> None:
+        """Restore a checkpoint's changes to the configs, and store further ones."""
+        for purpose, config in self._configs.items():
+            changes = progress.configs.setdefault(purpose, ConfigChanges())
+            changes.restore_and_track(config)
+
     def log_header(self, strategy_name: str, arrays: ArrayRecord) -> None:
         """Log the lines with which Flower's ``Strategy.start`` begins."""
         size = sum(len(array.data) for array in arrays.values())
         log(INFO, "Starting %s strategy:", strategy_name)
         log(INFO, "\t├── Number of rounds: %s", self.num_rounds)
         log(INFO, "\t├── ArrayRecord (%.2f MB)", size / 2**20)
-        configs = {"train": self.train_config, "evaluate": self.evaluate_config}
-        for purpose, config in configs.items():
+        for purpose, config in self._configs.items():
             log(INFO, "\t├── ConfigRecord (%s): %s", purpose, _format_config(config))
 
     def evaluate(self, progress: TrainingProgress) -> None:

@@ -60,6 +60,16 @@ def build_gradient_fn(
         If ``model`` is not a module, ``loss_fn`` is not callable, or ``names`` has a
         name that is repeated or that the model lacks.
 
+    Notes
+    -----
+    Of several peft adapters, ``"default"`` is used if it is trainable or active, and
+    otherwise the first trainable one. To select another, pass
+    ``names=[name for name in model.state_dict() if ".my_adapter." in name]``.
+
+    The model may use activation checkpointing. The reentrant form needs a full
+    ``backward()``, which also runs the parameters' hooks. So does a custom autograd
+    function, if an exchanged, trainable parameter is missing from the loss's graph.
+
     Examples
     --------
     >>> from fl_lowrank.clients import CompressionMod

@@ -37,7 +37,35 @@ _FIXED_SEED = (
 
 @dataclass(frozen=True)
 class Verdict:
-    """What the runs show about one setting, as a keyword and as a sentence."""
+    """What the runs show about one setting, as a keyword and as a sentence.
+
+    A *degradation* is a metric's change for the worse. A metric's *noise* is the 95%
+    confidence interval of its mean difference (Student's t), from the spread of the
+    setting or of the noise control, whichever is larger. ``kind`` is one of these:
+
+    ``"worse"``
+        A degradation is measurable, whether or not it matters: it exceeds the noise and
+        0.1% of the metric. Or, even with one seed, every run is worse by over 5% and
+        ten times the control's largest deviation. Or replies are lost, or a metric is
+        no longer finite.
+    ``"no visible loss"``
+        For every metric, the interval excludes a degradation above its tolerance, or
+        else above 5%. Plain Flower must also train visibly: in a metric with a
+        direction or a tolerance, its progress is at least twice the largest degradation
+        within the interval. *Progress* is the improvement from the first value to the
+        last, with every seed, beyond twice the scatter of the curves.
+    ``"undecided"``
+        Neither is shown. Or the quality cannot be judged, because metrics are missing,
+        runs affect each other's files, or a script starts several federations.
+    ``"failed"``
+        A run of the setting has ended with an error. A script may stop early by an
+        exception that it catches itself, if plain Flower also ends that way or the
+        app's own ``raise`` causes it.
+
+    ``sentence`` describes the main metric: one with a tolerance, or else a score such
+    as accuracy, or else a loss. Scores differ by percentage points, and other metrics
+    by a percentage of plain Flower's value.
+    """
 
     kind: _Kind
     sentence: str

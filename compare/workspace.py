@@ -1,6 +1,9 @@
 """A copy of the app's folder for each run, so that no run changes the user's files.
 
 Links would be cheaper, but an app that overwrites a linked file changes the original.
+
+Absolute paths into the folder lead into the copy if they come from ``__file__``, a run
+or node config, a script's arguments, or the objects passed to ``compare_app``.
 """
 
 from __future__ import annotations

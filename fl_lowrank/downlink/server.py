@@ -453,6 +453,9 @@ class Downlink:
         A reference of its own saves a client the deltas that it has missed. That needs
         a step, an encoding and room for each client, and pays only if many are absent.
         A round waits for all encodings, since the server computes one after the other.
+
+        For a small model, 10 of 100 clients thus keep their own references, but 20 of
+        100 and 8 of 10 share one.
         """
         if not follows_updates(codec) or len(codec.compressors) > 1:
             return True

@@ -26,7 +26,7 @@ the model before training (`Feedback.begin`), and ``u`` is the update from that 
 point.
 
 ``c`` is what the receiver decodes from the message of the last `Feedback.prepare`. The
-sender commits or rolls back its state (``settle``) only when it learns whether that
+sender computes its next state (``settle``) only when it learns whether that
 message was applied; a lost message leaves ``mem`` and ``h`` unchanged. ``share`` is
 what the receiver adds to ``S``, the aggregated feedback state of all clients.
 """

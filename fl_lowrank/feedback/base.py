@@ -22,8 +22,8 @@ class Feedback(ABC):
     """Base class of error-feedback methods; subclasses are frozen dataclasses.
 
     The sender's state is passed as ``memory``. ``prepare`` returns the state to keep
-    while the message is in flight, and the tensors to compress. ``settle`` commits or
-    rolls back the state once the sender knows whether the message was applied.
+    while the message is in flight, and the tensors to compress. ``settle`` returns the
+    next state once the sender knows whether the message was applied.
     ``share`` and ``estimate`` are called by the receiver.
     """
 
@@ -86,7 +86,12 @@ class Feedback(ABC):
     def settle(
         self, memory: Tensors, sent: Tensors, *, applied: bool
     ) -> dict[str, Tensor]:
-        """Commit the state if the message ``sent`` was applied, else roll it back."""
+        """Return the state once it is known whether the message ``sent`` was applied.
+
+        If it was not, the state stays as `prepare` returned it. With `EF`, that state
+        includes the lost update, which is therefore sent later. To discard the update
+        instead, continue from the state before `prepare`.
+        """
         return self.after(memory, sent) if applied else dict(memory)
 
     def after(self, memory: Tensors, sent: Tensors) -> dict[str, Tensor]:

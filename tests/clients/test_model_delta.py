@@ -1,4 +1,4 @@
-"""The plans of a reply's arrays: the table in docs/reference/lossless-arrays.md."""
+"""The plans of a reply's arrays: the reasons of docs/reference/reasons.rst."""
 
 from __future__ import annotations
 

@@ -27,9 +27,8 @@ from tests.support import legacy_runs
 from tests.support.digit_apps import X, Y, accuracy, sgd
 from tests.support.small_runs import logged, partition_of
 
-PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "compressors.md").read_text(
-    "utf-8"
-)
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "reference" / "compressors.md").read_text("utf-8")
 FAMILIES = "low-rank", "sparse dithering", "importance"
 NUM_CLIENTS, NUM_ROUNDS = 3, 7
 DATA = [(X[i:900:NUM_CLIENTS], Y[i:900:NUM_CLIENTS]) for i in range(NUM_CLIENTS)]
@@ -142,9 +141,9 @@ def read_column(strategy, column):
     return [row[column] for row in strategy.ledger.rounds() if row["round"]]
 
 
-def test_the_manual_opens_with_the_spec_strings_of_the_benchmark():
-    opening = PAGE.partition("\n## ")[0]
-    assert all(f"| `{UPLINKS[family]}` |" in opening for family in FAMILIES)
+def test_the_guide_advises_the_spec_strings_of_the_benchmark():
+    guide = (DOCS / "guide" / "tuning.md").read_text("utf-8")
+    assert all(f"| `{UPLINKS[family]}` |" in guide for family in FAMILIES)
 
 
 @both_apis

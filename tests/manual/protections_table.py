@@ -90,13 +90,13 @@ _UPLINK = (
     ),
     (
         "Entries of very different scales are rounded relative to their own size "
-        "([`uneven`](lossless-arrays.md#compressed-arrays))",
+        "([`uneven`](reasons.rst))",
         lambda p: "yes",
         _NEEDS_TARGET,
     ),
     (
         "An update that is large relative to the model gets more bytes "
-        "([`large-update`](lossless-arrays.md#compressed-arrays))",
+        "([`large-update`](reasons.rst))",
         lambda p: "yes",
         _NEEDS_TARGET,
     ),

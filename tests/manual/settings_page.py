@@ -27,8 +27,9 @@ _INTRODUCTION = """\
 
 # Settings and metrics
 
-For advice, see [Checking and tuning](../guide/tuning.md). For
-the syntax of compressors and rules, see [Spec strings](spec-strings.md).
+Each argument has one line here, with its default. The [API reference](flower.rst) has
+the full descriptions, as does `help(Compressed)`. For advice, see
+[Choosing the compression](../guide/tuning.md).
 """
 _PRESET_ROWS = "".join(
     f'| `preset="{name}"` | `{uplink}` | `{downlink}` |\n'
@@ -87,16 +88,15 @@ class Entry(NamedTuple):
     """An entry of a numpydoc section, with its description converted to Markdown."""
 
     names: list[str]
-    type: str
     description: str
 
 
 def entries(function: Callable[..., Any], heading: str) -> Iterator[Entry]:
     """Yield the entries of one section of a numpydoc docstring."""
     for head, description in _ENTRY.findall(_sections(function)[heading]):
-        names, _, type_ = head.partition(" : ")
+        names = head.partition(" : ")[0]
         split = [name.lstrip("*") for name in names.split(", ")]
-        yield Entry(split, type_.removesuffix(", optional"), _markdown(description))
+        yield Entry(split, _markdown(description))
 
 
 def parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
@@ -116,17 +116,17 @@ def _markdown(text: str) -> str:
 
 
 def _settings(function: Callable[..., Any]) -> Iterator[str]:
-    """Yield a heading, and a list item for each parameter with its default."""
+    """Yield a heading, and each parameter with the first sentence on it."""
     yield f"## `{function.__qualname__}`\n"
     signature = parameters(function)
-    for names, type_, description in entries(function, "Parameters"):
-        details = [type_] if type_ else []
-        default = signature[names[0]].default
-        if len(names) == 1 and default is not inspect.Parameter.empty:
-            details.append(f"default `{default!r}`".replace("'", '"'))
-        head = ", ".join(f"**`{name}`**" for name in names)
-        head += f" ({'; '.join(details)})" if details else ""
-        yield f"- {head}\n\n  {description}\n"
+    for names, description in entries(function, "Parameters"):
+        head = ", ".join(f"`{_format_default(signature[name])}`" for name in names)
+        yield f"- {head}: {description.partition('. ')[0].removesuffix('.')}."
+    yield ""
+
+
+def _format_default(parameter: inspect.Parameter) -> str:
+    return str(parameter.replace(annotation=parameter.empty)).replace("'", '"')
 
 
 def _metrics(introduction: str, method: Callable[..., Any]) -> Iterator[str]:
@@ -134,9 +134,9 @@ def _metrics(introduction: str, method: Callable[..., Any]) -> Iterator[str]:
     yield introduction
     _, _, remarks = _sections(method)[""].partition("\n")
     yield f"{_markdown(remarks)}\n"
-    yield "| Key | Type | Meaning |\n|---|---|---|"
-    for names, type_, description in entries(method, "Returns"):
-        yield f"| `{'`, `'.join(names)}` | {type_} | {description} |"
+    yield "| Key | Meaning |\n|---|---|"
+    for names, description in entries(method, "Returns"):
+        yield f"| `{'`, `'.join(names)}` | {description} |"
 
 
 def render() -> str:

@@ -87,7 +87,7 @@ def test_the_example_of_the_guarantees_holds(caplog):
 
 def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
     strategy = federate(Compressed(create_fedavg(), seed=0), num_rounds=4)
-    assert_quoted("reference/downlink.md", "the initial model makes up", caplog.text)
+    assert_quoted("how-to/initial-model.md", "the initial model makes up", caplog.text)
     run_block("reference/downlink.md", "ledger.rounds()", strategy=strategy)
     assert_quoted("reference/downlink.md", " bytes\n", capsys.readouterr().out)
     run_block("reference/lossless-arrays.md", "ledger.arrays()[", strategy=strategy)
@@ -116,8 +116,8 @@ def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):
 
     mods = [CompressionMod(memory=FileHome(tmp_path))]
     federate(Compressed(create_fedavg(), seed=0), mods=mods, evaluate_fn=delete_state)
-    assert_quoted("reference/client-state.md", "its request again", caplog.text)
-    assert_quoted("reference/client-state.md", "keeps losing", caplog.text)
+    assert_quoted("reference/fault-tolerance.md", "its request again", caplog.text)
+    assert_quoted("reference/fault-tolerance.md", "keeps losing", caplog.text)
 
 
 def test_client_side_clipping_logs_its_defaults(caplog):

@@ -1,8 +1,10 @@
-"""The API reference has every name that its modules export."""
+"""The API reference has every name that its modules export, and every reason."""
 
 import importlib
 import re
 from pathlib import Path
+
+from fl_lowrank.plan.rules import Reason
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 
@@ -14,3 +16,11 @@ def test_sphinx_finds_the_names_that_are_imported_on_use():
     assert "fl_lowrank.strategies" in names
     for module in map(importlib.import_module, names):
         assert set(getattr(module, "__all__", ())) <= set(dir(module)), module.__name__
+
+
+def test_each_reason_of_the_ledger_is_listed_once():
+    page = (REFERENCE / "reasons.rst").read_text("utf-8")
+    every, listed = list(Reason), []
+    for first, last in re.findall(r"reasons:: (\S+) (\S+)", page):
+        listed += every[every.index(first) : every.index(last) + 1]
+    assert listed == every

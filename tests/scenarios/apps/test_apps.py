@@ -1,7 +1,7 @@
 """Typical Flower apps reach about the same accuracy with and without compression.
 
-Each app is a row of the table in docs/how-to/apps.md. It trains on real data with a
-real optimizer, and uses the settings that the table lists.
+Each app trains on real data with a real optimizer, and uses the settings that
+docs/guide/limits.md advises.
 """
 
 from __future__ import annotations

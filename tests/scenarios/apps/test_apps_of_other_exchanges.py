@@ -1,6 +1,6 @@
 """Apps that exchange more than one global model keep their accuracy when compressed.
 
-As in test_apps.py, each app is a row of the table in docs/how-to/apps.md.
+As in test_apps.py, each app uses the settings that docs/guide/limits.md advises.
 """
 
 from __future__ import annotations

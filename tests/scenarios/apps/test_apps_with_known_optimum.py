@@ -1,7 +1,7 @@
 """Clustering, prototypes and distillation reach their optimum, also when compressed.
 
 The optima are known and well separated, so that no run depends on luck. As in
-test_apps.py, each app is a row of the table in docs/how-to/apps.md.
+test_apps.py, each app uses the settings that docs/guide/limits.md advises.
 """
 
 from __future__ import annotations

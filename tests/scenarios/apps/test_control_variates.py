@@ -124,9 +124,9 @@ def test_scaffold_finds_the_optimum(reply_format: str) -> None:
 
 
 def test_a_second_record_can_have_its_own_compressor() -> None:
-    """Runs the example in docs/how-to/apps.md; by default the record is exact."""
+    """Runs the manual's example; by default the record is exact."""
     reply_format = "changes in a record of their own"
-    page = Path(__file__).parents[3] / "docs" / "how-to" / "apps.md"
+    page = Path(__file__).parents[3] / "docs" / "how-to" / "custom-strategies.md"
     example = re.search(
         r"strategy = Compressed\(\n    Scaffold.*?\n\)", page.read_text(), re.S
     )

@@ -74,12 +74,6 @@ Take the totals of a run from the ledger, as in
 `Result` has no row for a round without training metrics, such as one in which all
 clients fail, although that round has sent bytes.
 """
-_ARRAYS = """\
-## Arrays in the ledger
-
-`strategy.ledger.arrays()` returns a list of rows with these keys, the costliest first.
-[How each array is sent](lossless-arrays.md) explains the modes and reasons.
-"""
 _HEADING = re.compile(r"^(\w[\w ]*)\n-{3,}\n", re.MULTILINE)
 _ENTRY = re.compile(r"^(\S.*)\n((?:\n* +\S.*\n)+)", re.MULTILINE)
 
@@ -129,21 +123,21 @@ def _format_default(parameter: inspect.Parameter) -> str:
     return str(parameter.replace(annotation=parameter.empty)).replace("'", '"')
 
 
-def _metrics(introduction: str, method: Callable[..., Any]) -> Iterator[str]:
-    """Yield the lines that describe the result of a method of `Ledger`."""
-    yield introduction
-    _, _, remarks = _sections(method)[""].partition("\n")
+def _metrics() -> Iterator[str]:
+    """Yield the lines that describe the result of `Ledger.round`."""
+    yield _LEDGER
+    _, _, remarks = _sections(Ledger.round)[""].partition("\n")
     yield f"{_markdown(remarks)}\n"
     yield "| Key | Meaning |\n|---|---|"
-    for names, description in entries(method, "Returns"):
+    for names, description in entries(Ledger.round, "Returns"):
         yield f"| `{'`, `'.join(names)}` | {description} |"
 
 
 def render() -> str:
     """Return the text of the page."""
     settings = [part for function in DOCUMENTED for part in _settings(function)]
-    ledger = *_metrics(_LEDGER, Ledger.round), "", *_metrics(_ARRAYS, Ledger.arrays)
-    return "\n".join([_INTRODUCTION, _DEFAULTS, *settings, _ENVIRONMENT, *ledger, ""])
+    parts = [_INTRODUCTION, _DEFAULTS, *settings, _ENVIRONMENT, *_metrics()]
+    return "\n".join([*parts, ""])
 
 
 if __name__ == "__main__":

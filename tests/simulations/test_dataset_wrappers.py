@@ -9,6 +9,8 @@ from torch.utils.data import DataLoader, Dataset, Sampler, TensorDataset
 
 from simulations.data import load_dataset
 from simulations.data.custom.class_names import read_class_names
+from simulations.data.custom.pytorch import read_datasets
+from simulations.data.custom.raw import Role
 from simulations.data.custom.rows import iterate_pairs, unwrap_loader
 from simulations.errors import SimulationError
 
@@ -58,6 +60,17 @@ def test_a_doubtful_wrapper_is_refused_with_a_remedy_that_works():
     assert read_class_names({"test set": wrapper}) == {0: "bee", 1: "ant"}
     wrapper.labels, wrapper.class_to_idx = [0, 1], INNER.class_to_idx
     assert read_class_names({"test set": wrapper}) == {0: "ant", 1: "bee"}
+
+
+def test_a_doubtful_wrapper_is_read_unless_the_names_matter():
+    wrapper = Bypassing([7, 1], [1, 0])
+    train, *_, names = read_datasets((wrapper, wrapper), Role.PARTITIONED, [])
+    assert (train.y.tolist(), names) == ([0, 1], {})
+    shifted = TensorDataset(*INNER[:2])
+    shifted.class_to_idx = {"bee": 0}
+    for test, role in (shifted, Role.PARTITIONED), (wrapper, Role.SITE):
+        with pytest.raises(SimulationError, match="cannot tell"):
+            read_datasets((wrapper, test), role, [])
 
 
 def test_a_sampler_with_replacement_gives_all_samples():

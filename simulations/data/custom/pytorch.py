@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from ...errors import SimulationError
-from .class_names import read_class_names
+from .class_names import read_class_names, read_optional_names
 from .raw import TEST_NAMES, TRAIN_NAMES, Array, RamBudget, Role, Split
 from .rows import describe_type, iterate_pairs, to_array, unwrap_loader
 
@@ -35,7 +35,9 @@ def read_datasets(
             "TensorDataset(x, y), and divide a single one with random_split."
         )
     ids = None if owners is None or role is Role.SITE else _read_owners(owners)
-    names, budget = read_class_names(sets), RamBudget()
+    # Sites with their own files need the names to agree on their labels.
+    read_names = read_optional_names if role is Role.PARTITIONED else read_class_names
+    names, budget = read_names(sets), RamBudget()
     splits = [_read_split(name, x, budget, notes) for name, x in sets.items()]
     return splits[0], splits[-1], ids, names
 

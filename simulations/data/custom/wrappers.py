@@ -24,6 +24,10 @@ LABEL_REMEDY = (
 _NUM_COMPARED = 1000
 
 
+class UnclearLabelsError(SimulationError):
+    """A wrapper may or may not change the labels of its dataset."""
+
+
 def list_wrapped(dataset: Any) -> list[Any]:
     """Return the datasets in a loader, a subset, or a class that adds a transform."""
     if isinstance(dataset, ConcatDataset):
@@ -45,15 +49,15 @@ def read_label(value: object) -> Any:
 def keeps_labels(wrapper: Any, wrapped: Sequence[Any]) -> bool:
     """Return whether a wrapper's rows have the labels of the rows that they come from.
 
-    Raises `SimulationError` if that cannot be observed, unless the wrapper itself has
-    declared the classes.
+    Raises `UnclearLabelsError` if that cannot be observed, unless the wrapper itself
+    has declared the classes.
     """
     is_same = _compare_labels(wrapper, wrapped)
     if is_same is not None:
         return is_same
     if getattr_static(wrapper, "class_to_idx", None) is not None:
         return True
-    raise SimulationError(
+    raise UnclearLabelsError(
         f"cannot tell whether {type(wrapper).__name__} changes the labels of its "
         f"{type(wrapped[0]).__name__}, which names the classes; {LABEL_REMEDY}."
     )

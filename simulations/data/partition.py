@@ -16,9 +16,9 @@ import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,12 +29,15 @@ from ..settings.environment import set_variable
 from .load import TEXTS, load_unconverted
 
 if TYPE_CHECKING:
+    from datasets import Dataset as Table
     from flwr_datasets.partitioner import Partitioner
 
 Indices = NDArray[np.int64]
 MIN_PARTITION_SIZE = 10
 #: Default fraction of a client's samples that is held out for its evaluation.
 HELD_OUT_FRACTION = 0.1
+#: `DirichletPartitioner` gives up after 11 draws, and is retried with other seeds.
+_MAX_RETRIES = 30
 #: Names the folder of `share_partitions`.
 _FOLDER_VARIABLE = "FL_LOWRANK_PARTITIONS"
 
@@ -50,6 +53,13 @@ class Partitioning:
     size_skew: float
     classes_per_client: int
     seed: int
+
+
+class Partition(NamedTuple):
+    """Each client's sample indices, and how often the partitioner had given up."""
+
+    parts: tuple[Indices, ...]
+    num_retries: int = 0
 
 
 def _iid(how: Partitioning, sizes: Indices) -> Partitioner:
@@ -120,16 +130,22 @@ NATURAL = "natural"
 LOCAL = "local"
 
 
-@functools.cache
 def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:
     """Split a dataset's training samples among the clients.
 
     Returns each client's sample indices, disjoint and in random order.
     """
+    return load_partition(how, num_clients).parts
+
+
+@functools.cache
+def load_partition(how: Partitioning, num_clients: int) -> Partition:
+    """Read the partition that `share_partitions` has stored, or else compute it."""
     if folder := os.environ.get(_FOLDER_VARIABLE):
         path = _locate(Path(folder), how, num_clients)
         with suppress(FileNotFoundError), np.load(path) as stored:
-            return tuple(np.split(stored["indices"], stored["ends"][:-1]))
+            parts = np.split(stored["indices"], stored["ends"][:-1])
+            return Partition(tuple(parts), int(stored["retries"]))
     return _compute_partition(how, num_clients)
 
 
@@ -142,10 +158,10 @@ def share_partitions(wanted: Iterable[tuple[Partitioning, int]]) -> Iterator[Non
     """
     with tempfile.TemporaryDirectory(prefix="flr-partitions-") as folder:
         for how, num_clients in dict.fromkeys(wanted):
-            parts = _compute_partition(how, num_clients)
+            parts, retries = _compute_partition(how, num_clients)
             ends = np.cumsum([len(part) for part in parts])
             path = _locate(Path(folder), how, num_clients)
-            np.savez(path, indices=np.concatenate(parts), ends=ends)
+            np.savez(path, indices=np.concatenate(parts), ends=ends, retries=retries)
         with set_variable(_FOLDER_VARIABLE, folder):
             yield
 
@@ -155,11 +171,11 @@ def _locate(folder: Path, how: Partitioning, num_clients: int) -> Path:
     return folder / f"{name}.npz"
 
 
-def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:
+def _compute_partition(how: Partitioning, num_clients: int) -> Partition:
     data = load_unconverted(how.dataset, how.train_samples)
     rng = np.random.default_rng((how.seed, num_clients))
     if how.scheme == NATURAL:
-        return _by_owner(how.dataset, data.owners, num_clients, rng)
+        return Partition(_by_owner(how.dataset, data.owners, num_clients, rng))
     make = choose(PARTITIONS, how.scheme, "partition")
     # The labels of a text are characters, so the owners serve as labels here.
     classes = data.owners if how.dataset in TEXTS else data.train_y
@@ -169,13 +185,14 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
     sizes = power_law_sizes(len(labels), num_clients, how.size_skew, rng)
     # Partitioners split a dataset in its stored order, so shuffle it first.
     order = rng.permutation(len(labels))
+    partitioners = [make(replace(how, seed=seed), sizes) for seed in _list_seeds(how)]
     try:
-        parts = _apply(make(how, sizes), labels[order], order)
+        parts, num_retries = _apply_first_working(partitioners, labels[order], order)
     except (ValueError, ArithmeticError) as error:
         if how.scheme != "dirichlet":
             raise SimulationError(_explain_failure(how, num_clients, error)) from error
         # With a tiny alpha, all classes that are left may have probability zero.
-        parts = _draw_dirichlet(labels, sizes, how.alpha, rng)
+        parts, num_retries = _draw_dirichlet(labels, sizes, how.alpha, rng), 0
     if how.scheme == "pathological" and how.size_skew:
         parts = _divide_classes(parts, labels, sizes, rng)
     smallest = min(len(part) for part in parts)
@@ -184,7 +201,17 @@ def _compute_partition(how: Partitioning, num_clients: int) -> tuple[Indices, ..
             f"partition {how.scheme!r}: a client would hold {smallest} samples, fewer "
             f"than {MIN_PARTITION_SIZE}: use fewer clients or more train-samples."
         )
-    return tuple(parts)
+    return Partition(tuple(parts), num_retries)
+
+
+def _list_seeds(how: Partitioning) -> list[int]:
+    """Return the seed of each attempt; the first is that of the run."""
+    seeds = [how.seed]
+    if how.scheme == "dirichlet-by-class":
+        for attempt in range(1, _MAX_RETRIES + 1):
+            entropy = np.random.SeedSequence((how.seed, attempt))
+            seeds.append(int(entropy.generate_state(1)[0]))
+    return seeds
 
 
 def _explain_failure(how: Partitioning, num_clients: int, error: Exception) -> str:
@@ -293,13 +320,23 @@ def power_law_sizes(
     return shuffled
 
 
-def _apply(
-    partitioner: Partitioner, labels: NDArray[np.int64], indices: Indices
-) -> list[Indices]:
+def _apply_first_working(
+    partitioners: list[Partitioner], labels: Indices, indices: Indices
+) -> tuple[list[Indices], int]:
+    """Return the parts of the first partitioner that succeeds, and its position."""
     # Imported here, because datasets and flwr_datasets take seconds to import.
     from datasets import Dataset as Table
 
-    partitioner.dataset = Table.from_dict({"label": labels, "index": indices})
+    table = Table.from_dict({"label": labels, "index": indices})
+    *others, last = partitioners
+    for position, partitioner in enumerate(others):
+        with suppress(ValueError, ArithmeticError):
+            return _apply(partitioner, table), position
+    return _apply(last, table), len(others)
+
+
+def _apply(partitioner: Partitioner, table: Table) -> list[Indices]:
+    partitioner.dataset = table
     # Partitioners warn of repeated draws and unused classes, which we report ourselves.
     with warnings.catch_warnings(action="ignore"):
         # [:] reads a column at once; datasets 4 would otherwise read row by row.

@@ -9,18 +9,28 @@ from typing import Any
 from ..config import Settings
 from ..data import LOCAL, NATURAL, TEXTS, Dataset, load_unconverted, partition_dataset
 from ..data import partition_statistics as statistics_of
-from ..data.partition import WITH_OWN_SIZES, count_held_out
+from ..data.partition import (
+    MIN_PARTITION_SIZE,
+    WITH_OWN_SIZES,
+    count_held_out,
+    load_partition,
+)
 
 logger = logging.getLogger("flwr")
 
 
 def list_partition_notes(settings: Settings, num_clients: int) -> Iterator[str]:
-    """Name the settings that a partition ignores, and the samples that it omits."""
+    """Name what a partition ignores or omits, and any repeated attempts."""
     name = settings.partition
     if name in WITH_OWN_SIZES:
         yield f"Partition {name} chooses its own sizes, so size-skew does not apply."
     data = load_unconverted(settings.dataset, settings.train_samples)
-    parts = partition_dataset(settings.partitioning, num_clients)
+    parts, num_retries = load_partition(settings.partitioning, num_clients)
+    if num_retries:
+        yield (
+            f"Partition {name} took {num_retries + 1} attempts, with seeds derived "
+            f"from {settings.seed}, to give each client {MIN_PARTITION_SIZE} samples."
+        )
     total = len(data.train_y)
     if unused := total - sum(map(len, parts)):
         yield f"Partition {name} leaves {unused:,} of {total:,} samples unused."

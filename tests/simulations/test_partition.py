@@ -13,7 +13,12 @@ from simulations.data import (
     partition_dataset,
     partition_statistics,
 )
-from simulations.data.partition import MIN_PARTITION_SIZE, power_law_sizes
+from simulations.data.partition import (
+    MIN_PARTITION_SIZE,
+    load_partition,
+    power_law_sizes,
+    share_partitions,
+)
 from simulations.errors import SimulationError
 from simulations.server.partition_log import list_partition_notes
 
@@ -38,7 +43,7 @@ def test_partitions_are_disjoint_and_reproducible(scheme: str) -> None:
     together = np.concatenate(parts)
     assert len(np.unique(together)) == len(together)
     assert min(len(part) for part in parts) >= MIN_PARTITION_SIZE
-    partition_dataset.cache_clear()
+    load_partition.cache_clear()
     again = partition_dataset(_partitioning(scheme=scheme), NUM_CLIENTS)
     assert all(map(np.array_equal, parts, again))
     other = partition_dataset(_partitioning(scheme=scheme, seed=1), NUM_CLIENTS)
@@ -146,3 +151,16 @@ def test_shards_are_equal_and_the_rest_is_named():
 def test_an_impossible_draw_by_class_names_the_alternative(num_clients, alpha):
     with pytest.raises(SimulationError, match=r"^.*no draw.*--partition dirichlet\.$"):
         _count_labels(num_clients, scheme="dirichlet-by-class", alpha=alpha)
+
+
+def test_an_unlucky_draw_by_class_is_repeated_and_announced():
+    settings = Settings(partition="dirichlet-by-class", alpha=0.1, train_samples=400)
+    parts, num_retries = load_partition(settings.partitioning, 16)
+    assert num_retries > 0
+    assert min(map(len, parts)) >= MIN_PARTITION_SIZE
+    assert np.array_equal(np.sort(np.concatenate(parts)), np.arange(400))
+    load_partition.cache_clear()
+    with share_partitions([(settings.partitioning, 16)]):
+        *_, note = list_partition_notes(settings, 16)
+    assert f"took {num_retries + 1} attempts" in note
+    assert all(map(np.array_equal, parts, partition_dataset(settings.partitioning, 16)))

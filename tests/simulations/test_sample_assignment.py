@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from simulations.config import Settings
-from simulations.data import Dataset, Partitioning, partition, partition_dataset
+from simulations.data import Dataset, Partitioning, partition
 
 BASE = Settings(train_samples=200)
 CHANGES = [
@@ -27,7 +27,9 @@ CHANGES = [
 
 def read_partition(how: Partitioning, num_clients: int) -> tuple[tuple[int, ...], ...]:
     """Return the partition that a new process gets."""
-    return tuple(map(tuple, partition_dataset.__wrapped__(how, num_clients)))
+    return tuple(
+        map(tuple, partition.load_partition.__wrapped__(how, num_clients).parts)
+    )
 
 
 @pytest.mark.filterwarnings("ignore:Classes.*NOT be used")

@@ -20,8 +20,8 @@ from ..settings.environment import set_variable
 STATE_FOLDER = "client-state"
 #: A larger state is deleted when its run is complete.
 MAX_KEPT_BYTES = 10**9
-#: A reference, a residual, and the last compressed update.
-_MODELS_PER_CLIENT = 2.3
+#: A client's state takes about 3.3 models, and 4.9 with importance weights.
+_MODELS_PER_CLIENT = 5
 
 
 def find_state_folder() -> Path | None:
@@ -34,7 +34,7 @@ def keep_client_state(
     folder: Path, num_clients: int, model_bytes: int, announce: Callable[[str], None]
 ) -> Iterator[None]:
     """Let the block's clients use a folder, and delete a large one if all goes well."""
-    estimate = round(_MODELS_PER_CLIENT * num_clients * model_bytes)
+    estimate = _MODELS_PER_CLIENT * num_clients * model_bytes
     text = f"Clients keep their state in {folder}: up to about {format_size(estimate)}"
     if estimate > MAX_KEPT_BYTES:
         text += f". Over {format_size(MAX_KEPT_BYTES)}, it is deleted when the run ends"

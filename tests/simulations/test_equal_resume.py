@@ -113,7 +113,7 @@ def test_an_extension_after_months_has_the_same_evaluations(simulate):
 def test_a_large_state_is_deleted_and_the_report_notes_its_loss(simulate, monkeypatch):
     monkeypatch.setattr(client_state, "MAX_KEPT_BYTES", 1000)
     with interrupt_before(2):
-        assert "about 23.9 kB. Over 1.00 kB, it is deleted" in simulate(TINY, 130)
+        assert "about 52.0 kB. Over 1.00 kB, it is deleted" in simulate(TINY, 130)
     assert "Deleted the clients' state" in simulate(RESUME)
     assert not (ROOT / "client-state").exists()
     assert "lost their state" not in read_notes()

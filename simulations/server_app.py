@@ -17,7 +17,8 @@ from fl_lowrank.strategies.nodes.waiting import unwrap_grid
 from fl_lowrank.tools.testing import TimedGrid
 
 from . import require_packages
-from .config import Settings
+from .common.seeding import randomize_generators
+from .config import Settings, default_run_config
 from .data import LOCAL
 from .decentralised.arguments import parse_run_arguments
 from .decentralised.server import run_decentralised
@@ -26,6 +27,7 @@ from .messages.client_failures import FailFastGrid
 from .messages.connecting import wait_for_clients
 from .messages.task_messages import TaskGrid
 from .messages.task_spec import TaskSpec
+from .server.ignored_settings import find_ignored_settings
 from .server.partition_log import describe_data
 from .server.preflight import check_task, decide_task
 from .server.rounds import RoundRecorder, StoredProgress
@@ -72,6 +74,7 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
 def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     random.seed(settings.seed)  # Flower's strategies sample nodes with `random`
     strategy = build_strategy(settings)
+    _warn_of_ignored_settings(settings)
     spec = _specify_task(with_original_form(settings, folder))
     data, data_hash = load_server_data(settings), hash_server_data(settings)
     is_local = settings.partition == LOCAL
@@ -99,6 +102,8 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     rounds = RoundRecorder(model, test_set, strategy, folder, settings, clock)
     if done is not None:
         rounds.resume_from(done)
+    if is_deployed() and is_source(settings.strategy):
+        randomize_generators()  # every client knows the seed, and could remove noise
     result = strategy.start(
         grid=grid,
         initial_arrays=initial,
@@ -115,6 +120,14 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
             f"no client returned a usable update in {settings.num_rounds} rounds."
         )
     return result
+
+
+def _warn_of_ignored_settings(settings: Settings) -> None:
+    """Log the keys of the run config that differ from their defaults to no effect."""
+    config, defaults = settings.to_run_config(), default_run_config()
+    for key, condition in find_ignored_settings(settings).items():
+        if config[key] != defaults[key]:
+            logger.warning("Run config: %s is ignored %s", key, condition)
 
 
 def _specify_task(settings: Settings) -> TaskSpec:

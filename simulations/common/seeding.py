@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
+from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.initial_model import restore_generators
 
 
@@ -23,3 +24,12 @@ def seed_generators(seed: int) -> Iterator[None]:
         np.random.seed(seed % 2**32)  # noqa: NPY002 - the user's code may draw from it
         torch.manual_seed(seed)
         yield
+        if is_deployed():  # a GPU's state is not restored, and may yield secret noise
+            torch.seed()
+
+
+def randomize_generators() -> None:
+    """Seed Python, NumPy and PyTorch from the operating system's entropy."""
+    random.seed()
+    np.random.seed()  # noqa: NPY002 - the user's code may draw from it
+    torch.seed()

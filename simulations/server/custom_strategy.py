@@ -8,8 +8,14 @@ from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
-from fl_lowrank.strategies.inner.traits import overrides_start
+from fl_lowrank.flower.internals import is_deployed
+from fl_lowrank.strategies.inner.traits import (
+    CLIPPED_BY_CLIENTS,
+    is_or_wraps,
+    overrides_start,
+)
 
+from ..common.seeding import randomize_generators
 from ..config import Settings
 from ..errors import SimulationError
 from ..settings.sources import open_source
@@ -18,6 +24,8 @@ from ..settings.sources import open_source
 def build_custom_strategy(settings: Settings, sampling: Mapping[str, Any]) -> Strategy:
     """Call the named class or function with the sampling arguments that it accepts."""
     with open_source("strategy", settings.strategy, settings.seed) as build:
+        if is_deployed():  # the strategy may draw the seed of its noise now
+            randomize_generators()
         _reject_legacy(build)
         parameters = inspect.signature(build).parameters
         if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
@@ -34,6 +42,12 @@ def build_custom_strategy(settings: Settings, sampling: Mapping[str, Any]) -> St
             raise SimulationError(
                 "expected a flwr.serverapp.strategy.Strategy as result, found "
                 f"{type(strategy).__name__}."
+            )
+        if is_or_wraps(strategy, CLIPPED_BY_CLIENTS):
+            raise SimulationError(
+                "the strategy relies on client-side clipping, but this app's clients "
+                "do not clip; use Flower's server-side clipping, such as "
+                "DifferentialPrivacyServerSideFixedClipping."
             )
         for name in "fraction_train", "fraction_evaluate":
             if name not in sampling and getattr(settings, name) != getattr(

@@ -20,7 +20,7 @@ from ..local.training import Scores, compute_scores, select_server_device
 from ..models.state import load_state
 from ..storage.client_state import count_lost_states
 from ..storage.results import LOST_STATE, Round, RunFolder
-from .strategy import Annealed
+from .annealed import Annealed
 
 
 @dataclass(frozen=True)
@@ -93,6 +93,7 @@ class RoundRecorder:
         self._clock = clock
         self._last = time.perf_counter()
         self._resumed_round = 0  # the last round of the checkpoint
+        self._earlier_hours = 0.0  # the virtual clock starts from 0 at a resume
 
     def close(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
         """Evaluate and record a completed round; this is the ``evaluate_fn``."""
@@ -100,8 +101,10 @@ class RoundRecorder:
         now = time.perf_counter()
         if server_round and server_round == self._resumed_round:
             self._last = now
+            if self._clock is not None:  # the clients have repeated their evaluation
+                self._earlier_hours -= self._clock.now / 3600.0
             return measured or None  # this round is already recorded
-        entry: Round = {**self._strategy.ledger.round(server_round), **measured}
+        entry: Round = {**self._strategy.read_metrics(server_round), **measured}
         if server_round > 0:
             entry["array_bytes"] = self._strategy.array_bytes
             entry["devices"] = sorted(self._strategy.devices)
@@ -109,16 +112,16 @@ class RoundRecorder:
             self._strategy.devices.clear()
             self._strategy.num_lost = 0
         if self._clock is not None:
-            entry["hours"] = self._clock.now / 3600.0
+            entry["hours"] = self._earlier_hours + self._clock.now / 3600.0
         self._folder.append_round(entry | {"seconds": now - self._last})
         self._last = now
         return measured or None
 
     def complete(self) -> None:
         """Add late metrics to each line, such as those of asynchronous evaluation."""
-        ledger = self._strategy.ledger
+        read_metrics = self._strategy.read_metrics
         lines = self._folder.read_rounds()
-        self._folder.write_rounds([e | ledger.round(e["round"]) for e in lines])
+        self._folder.write_rounds([e | read_metrics(e["round"]) for e in lines])
 
     def resume_from(self, done: StoredProgress) -> None:
         """Restore any lines that are missing for the rounds of a checkpoint.
@@ -141,6 +144,9 @@ class RoundRecorder:
             self._amend_last_line(lines[done.round], done)
         self._resumed_round = done.round
         kept = [lines[number] for number in sorted(lines) if number <= done.round]
+        if self._clock is not None and done.round:
+            for line in kept:  # a restored line gets the last time that is known
+                self._earlier_hours = line.setdefault("hours", self._earlier_hours)
         self._folder.write_rounds(kept)
 
     def _amend_last_line(self, line: Round, done: StoredProgress) -> None:

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
-from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedProx, Strategy
 
 from fl_lowrank.feedback_state.create import MemoryMode
+from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.research.moments.settings import COMPACT
-from fl_lowrank.strategies import Compressed, DiLoCo, FedBuff, Moments
+from fl_lowrank.strategies import DiLoCo, Moments
 
 from ..config import Settings
-from ..messages.device_reports import read_devices
-from ..messages.task_messages import warn_of_other_data
 from ..settings.sources import is_source
-from .array_sizes import array_sizes
+from .annealed import Annealed, AnnealedBuffer
 from .custom_strategy import build_custom_strategy
+from .seeded import Seeded
 
 
 @dataclass(frozen=True)
@@ -29,34 +27,6 @@ class Inner:
     make: Callable[..., FedAvg]
     lr_name: str | None = None
     constants: Mapping[str, float] = field(default_factory=dict)
-
-
-class AnnealedBuffer(FedBuff):
-    """FedBuff that sends the scheduled learning rate of each model version.
-
-    Checkpoints store the name of the inner strategy's class, so this name must stay.
-    """
-
-    def __init__(self, settings: Settings, **options: Any) -> None:
-        super().__init__(settings.concurrency, settings.buffer_size, **options)
-        self._settings = settings
-        #: Receives the replies, in which lost and rejected updates are errors.
-        self.record_replies: Callable[[list[Message]], None] = lambda _: None
-
-    def aggregate_train(
-        self, server_round: int, replies: Iterable[Message]
-    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Record the replies, then aggregate them."""
-        replies = list(replies)
-        self.record_replies(replies)
-        return super().aggregate_train(server_round, replies)
-
-    def configure_train(
-        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
-    ) -> list[Message]:
-        """Ask idle nodes to train with the version's learning rate."""
-        config["lr"] = self._settings.lr_in(server_round)
-        return super().configure_train(server_round, arrays, config, grid)
 
 
 STRATEGIES = {
@@ -76,65 +46,6 @@ MOMENTS: Mapping[str, Moments | None] = {
     "periodic": Moments(*_UNCOMPRESSED, first_period=3, second_period=6),
     "compressed": COMPACT,
 }
-
-
-class Annealed(Compressed):
-    """`Compressed` that schedules the clients' learning rate and sizes their replies.
-
-    Attributes
-    ----------
-    array_bytes : dict[str, int]
-        Bytes of each array in the last round's replies, see `array_sizes`.
-    devices : set of str
-        The devices on which clients have trained; the reader may empty it.
-    num_lost : int
-        The requested updates that were missing or rejected; the reader may reset it.
-    """
-
-    def __init__(self, inner: Strategy, settings: Settings, **options: Any) -> None:
-        super().__init__(inner, **options)
-        self.array_bytes: dict[str, int] = {}
-        self.devices: set[str] = set()
-        self.num_lost = 0
-        self._settings = settings
-        self._model = ArrayRecord()
-        self._has_warned = False
-        if isinstance(inner, AnnealedBuffer):  # whose loop bypasses this wrapper
-            inner.record_replies = self._record_buffered
-
-    def _read_reports(self, replies: list[Message]) -> None:
-        """Record the clients' devices, and warn once if a client has other data."""
-        self.devices.update(read_devices(replies))
-        if not self._has_warned:
-            self._has_warned = warn_of_other_data(replies)
-
-    def _record_buffered(self, replies: list[Message]) -> None:
-        self._read_reports(replies)
-        self.num_lost += sum(reply.has_error() for reply in replies)
-
-    def configure_train(
-        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
-    ) -> Iterable[Message]:
-        """Ask nodes to train with the round's learning rate."""
-        config["lr"] = self._settings.lr_in(server_round)
-        config["server-round"] = server_round  # a user's strategy may not send it
-        self._model = arrays
-        messages = list(super().configure_train(server_round, arrays, config, grid))
-        self.num_lost += len(messages)  # until usable updates arrive
-        return messages
-
-    def aggregate_train(
-        self, server_round: int, replies: Iterable[Message]
-    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Record the devices and array sizes of the replies, then aggregate them."""
-        replies = list(replies)
-        self._read_reports(replies)
-        exact = () if self.uplink is None else self.uplink.exact
-        self.array_bytes = array_sizes(self._model, exact, replies)
-        aggregated = super().aggregate_train(server_round, replies)
-        counts = self.ledger.round(server_round)
-        self.num_lost -= int(counts["num_replies"] - counts["dropped"])
-        return aggregated
 
 
 def _build_inner(settings: Settings) -> Strategy:
@@ -165,7 +76,9 @@ def build_strategy(settings: Settings) -> Annealed:
     """
     # FedBuff without an uplink compressor runs as in plain Flower, with no checkpoint.
     is_plain = settings.strategy == "fedbuff" and settings.uplink == "none"
-    return Annealed(
+    # In a deployment, a strategy's noise must stay secret.
+    wrap = Seeded if is_source(settings.strategy) and not is_deployed() else Annealed
+    return wrap(
         _build_inner(settings),
         settings,
         uplink=settings.uplink,

@@ -329,6 +329,8 @@ def _apply_first_working(
 
     table = Table.from_dict({"label": labels, "index": indices})
     *others, last = partitioners
+    if others:  # with datasets 4, each attempt would read the labels row by row
+        table = table.with_format("arrow")
     for position, partitioner in enumerate(others):
         with suppress(ValueError, ArithmeticError):
             return _apply(partitioner, table), position
@@ -341,6 +343,6 @@ def _apply(partitioner: Partitioner, table: Table) -> list[Indices]:
     with warnings.catch_warnings(action="ignore"):
         # [:] reads a column at once; datasets 4 would otherwise read row by row.
         return [
-            np.asarray(partitioner.load_partition(i)[:]["index"], dtype=np.int64)
+            np.array(partitioner.load_partition(i)[:]["index"], dtype=np.int64)
             for i in range(partitioner.num_partitions)
         ]

@@ -77,9 +77,8 @@ def _find_ignored_compression(settings: Settings) -> dict[str, str]:
     )
     if sends_whole_models:
         ignored["initial-model"] = "unless the downlink is compressed"
-    has_auto_downlink = AUTO in settings.downlink or settings.downlink == "true"
-    if AUTO not in settings.uplink and (sends_whole_models or not has_auto_downlink):
-        ignored["preset"] = "unless auto compresses the uplink or the downlink"
+    if sends_whole_models and AUTO not in settings.uplink:
+        ignored["preset"] = "unless the uplink is auto, or the downlink is compressed"
     return ignored
 
 

@@ -65,7 +65,7 @@ def test_a_doubtful_wrapper_is_refused_with_a_remedy_that_works():
 def test_a_doubtful_wrapper_is_read_unless_the_names_matter():
     wrapper = Bypassing([7, 1], [1, 0])
     train, *_, names = read_datasets((wrapper, wrapper), Role.PARTITIONED, [])
-    assert (train.y.tolist(), names) == ([0, 1], {})
+    assert (train.labels.tolist(), names) == ([0, 1], {})
     shifted = TensorDataset(*INNER[:2])
     shifted.class_to_idx = {"bee": 0}
     for test, role in (shifted, Role.PARTITIONED), (wrapper, Role.SITE):

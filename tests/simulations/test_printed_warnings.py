@@ -70,7 +70,7 @@ def test_seeded_noise_is_not_private(list_warnings):
         ("--held-out 0 --fraction-evaluate 1", "fraction-evaluate"),
         ("--uplink none --feedback plain", "feedback"),
         ("--uplink identity() --initial-model seed", "initial-model"),
-        ("--uplink sign() --downlink f16() --preset compact", "preset"),
+        ("--uplink sign() --downlink identity() --preset compact", "preset"),
         ("--evict-after 2", "evict-after"),
         ("--evict-after 2 --feedback ef21", ""),
     ],

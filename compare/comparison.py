@@ -32,6 +32,8 @@ class Comparison(Measurements):
         What the runs have changed in the app's original folder, or next to it.
     directions : dict
         The metrics for which ``"higher"`` or ``"lower"`` was declared to be better.
+    app_name : str
+        The name of the app's folder, which the plots show.
     effects : dict
         The `Effect` of plain Flower and of each setting that has a finished run.
     control : Effect, optional

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import ArrayLike
+
+from .figure_text import make_literal, write_legend, write_task
 
 if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
     from matplotlib.axes import Axes
@@ -19,27 +20,24 @@ if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
 #: The colors of uncompressed training and of the default preset, in every plot.
 BASELINE_COLOR = "black"
 DEFAULT_COLOR = "tab:red"
-_PALE = 0.2  # the opacity of a faint curve
 #: Approximate number of markers on a long curve.
 _NUM_MARKED = 12
 _FEW_DECADES = 1e3
 _MARKERS = "osD^vP*X<>"
 _LINES = ("-", "--", "-.", ":")
-_CHARACTERS_PER_INCH = 12.7  # in the font of the legend
+_TRUETYPE = 42  # the number of this font type in PostScript
 
 
 @dataclass(frozen=True)
 class Curve:
     """The points of a curve, with optional error bars or a band.
 
-    ``pale`` holds the y values of a faint curve drawn behind this one, ``deviation``
-    the length of each point's error bar, ``band`` the minimum and maximum x of each
-    point, and ``spread`` its minimum and maximum y.
+    ``deviation`` holds the length of each point's error bar, ``band`` the minimum and
+    maximum x of each point, and ``spread`` its minimum and maximum y.
     """
 
     x: ArrayLike
     y: ArrayLike
-    pale: ArrayLike | None = None
     deviation: ArrayLike | None = None
     band: tuple[ArrayLike, ArrayLike] | None = None
     spread: tuple[ArrayLike, ArrayLike] | None = None
@@ -70,14 +68,15 @@ def draw_panels(
     dpi: int = 110,
     nested: bool = False,
     colors: Mapping[str, str] | None = None,
-    pale_label: str = "",
+    task: str = "",
+    with_pdf: bool = False,
 ) -> None:
     """Draw a grid of panels; curves with the same name have the same style in each.
 
     ``size`` is the size of one panel in inches. The font size is 10 points. With
     ``nested``, each curve is thinner than the last, so that equal curves stay visible.
-    ``colors`` is as in `choose_styles`. ``pale_label`` explains the faint curves in the
-    legend.
+    ``colors`` is as in `choose_styles`. ``task`` is the line above the panels.
+    ``with_pdf`` also saves the figure as a PDF of the same name.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.curves))
     num_columns = min(len(panels), num_columns)
@@ -87,10 +86,7 @@ def draw_panels(
         widths = np.linspace(min(1.5 * len(looks), 5.5), 1, len(looks))
         for look, width in zip(looks.values(), widths, strict=True):
             look.update(linewidth=width, marker="o", markersize=2 * width + 1)
-    for name, look in looks.items():  # the shared legend comes from the first axes
-        all_axes[0].plot([], [], **look, label=name)
-    if pale_label:
-        all_axes[0].plot([], [], color="black", alpha=_PALE, label=pale_label)
+    legend = [all_axes[0].plot([], [], **looks[x], label=x)[0] for x in names]
     for axes, panel in zip(all_axes, panels, strict=False):
         for name, curve in panel.curves.items():
             places = _marker_positions(names.index(name), len(names), np.size(curve.x))
@@ -98,11 +94,28 @@ def draw_panels(
         if panel.mark is not None:
             axes.axhline(panel.mark, color="grey", linewidth=1)
         axes.set(title=panel.title, xlabel=panel.xlabel, ylabel=panel.ylabel)
+        make_literal(axes.title, axes.xaxis.label, axes.yaxis.label)
         scale_axes(axes, panel.log)
         axes.grid(alpha=0.3)
-    write_legend(figure, all_axes[0])
+    write_task(figure, task)
+    write_legend(figure, legend)
+    save_figure(figure, path, dpi)
+    if with_pdf:
+        save_figure(figure, path.with_suffix(".pdf"), dpi)
+
+
+def save_figure(
+    figure: Figure, path: Path, dpi: int, metadata: Mapping[str, str] | None = None
+) -> None:
+    """Save a figure in the format of the path's suffix.
+
+    Vector formats embed TrueType fonts, since publishers reject matplotlib's Type 3.
+    """
+    from matplotlib import rc_context
+
     path.parent.mkdir(parents=True, exist_ok=True)
-    figure.savefig(path, dpi=dpi)
+    with rc_context({"pdf.fonttype": _TRUETYPE, "ps.fonttype": _TRUETYPE}):
+        figure.savefig(path, dpi=dpi, metadata=metadata)
 
 
 def new_figure(
@@ -122,8 +135,6 @@ def new_figure(
 def _draw(
     axes: Axes, curve: Curve, look: dict[str, Any], places: tuple[int, int]
 ) -> None:
-    if curve.pale is not None:
-        axes.plot(curve.x, curve.pale, color=look["color"], alpha=_PALE)
     if curve.band is not None:
         low, high = curve.band
         axes.fill_betweenx(curve.y, low, high, color=look["color"], alpha=0.15)
@@ -201,17 +212,3 @@ def _write_plain_ticks(axis: Axis) -> None:
     axis.set_major_locator(AutoLocator() if is_short else LogLocator(subs=subs))
     axis.set_major_formatter(StrMethodFormatter("{x:g}"))
     axis.set_minor_formatter(NullFormatter())
-
-
-def write_legend(figure: Figure, axes: Axes) -> None:
-    """Put the legend below the panels, where long names do not shrink the plots."""
-    lines, names = axes.get_legend_handles_labels()
-    room = int(_CHARACTERS_PER_INCH * figure.get_figwidth())
-    wrapped = [textwrap.fill(name, 2 * room // 3) for name in names]
-    width = max(max(map(len, name.splitlines())) for name in wrapped) + 8
-    columns = min(max(1, room // width), len(names))
-    legend = figure.legend(
-        lines, wrapped, loc="outside lower center", fontsize="small", ncols=columns
-    )
-    for text in legend.get_texts():  # a name may contain dollar signs
-        text.set_parse_math(False)

@@ -25,6 +25,7 @@ class Measurements:
     control_runs: list[RunRecord] = field(default_factory=list)
     changed_files: list[str] = field(default_factory=list)
     directions: dict[str, str] = field(default_factory=dict)
+    app_name: str = field(default="", init=False)
 
     @property
     def effects(self) -> dict[str, Effect]:

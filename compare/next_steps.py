@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -19,11 +18,11 @@ from fl_lowrank.strategies.reporting.initial_cost import (
 )
 
 from .effect import Effect
+from .layout import wrap_text
 from .measurements import Measurements
 from .pairing import DEFAULTS
 from .record import PLAIN, RunRecord
 
-WIDTH = 88
 #: A lower compression ratio is explained by the costliest arrays.
 _GOOD_RATIO = 10.0
 #: A lower one is not worth a change to the app.
@@ -44,7 +43,7 @@ def list_next_steps(
     if lossless:
         model_bytes = max(call.bytes_down for call in plain.calls)
         text = describe_small_model(lossless, model_bytes)
-        yield textwrap.fill(f"With {names[0]}: {text}.", WIDTH)
+        yield wrap_text(f"With {names[0]}: {text}.")
     if max(max(call.bytes_up, call.bytes_down) for call in plain.calls) <= _TINY_BYTES:
         size = format_size(_TINY_BYTES)
         yield f"No message exceeds {size}, so this app does not need compression."
@@ -56,8 +55,8 @@ def list_next_steps(
         lines = [
             f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x. Costliest arrays:"
         ]
-        for line in format_array_table(rows).expandtabs(2).splitlines():
-            lines += textwrap.wrap(line, WIDTH, subsequent_indent="    ")
+        table = format_array_table(rows).expandtabs(2)
+        lines += [wrap_text(line, indent="    ") for line in table.splitlines()]
         yield "\n".join(lines)
     if useful := [name for name in names if effects[name].ratio > USEFUL_RATIO]:
         yield "\n".join(_list_lines(plain, {n: comparison.settings[n] for n in useful}))
@@ -185,12 +184,11 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
     outlook = f"about {ratio:.0f}x"
     if _has_late_clients(run):
         outlook = f"at most {ratio:.0f}x, since clients that join late must catch up"
-    yield textwrap.fill(
+    yield wrap_text(
         f"With {name}, the initial model is {cost.total / run.count_bytes():.0%} of "
         f"the bytes.{_describe_later_rounds(plain, run)} If the server and the clients "
         "can each build or load that model, the following raises the total ratio to "
-        f"{outlook}:",
-        WIDTH,
+        f"{outlook}:"
     )
     is_legacy = run.is_legacy or cost.up > 0
     is_secure = any(row["reason"] == "secure" for row in run.arrays)

@@ -10,6 +10,11 @@ from .direction import is_training_metric
 from .evidence import Evidence
 
 
+def format_count(number: int, noun: str) -> str:
+    """Return a number with its noun, as in "1 seed" or "3 seeds"."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
 def describe_saving(ratio: float) -> str:
     """Describe a compression ratio, as in "50x less traffic"."""
     if 0.95 < ratio < 1.05:

@@ -10,7 +10,9 @@ import numpy as np
 from fl_lowrank.runtime import extras
 
 from .drawing import BASELINE_COLOR, DEFAULT_COLOR, Curve, Panel, draw_panels
+from .figure_text import describe_seeds
 from .measurements import Measurements
+from .phrases import format_count
 from .record import CONTROL, PLAIN
 
 _MAX_NAME = 60
@@ -19,7 +21,8 @@ _COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR}
 
 def draw_metrics(results: Measurements, folder: Path) -> None:
     """Write a plot of each metric that is not constant to a folder."""
-    matplotlib = extras.load("matplotlib", "plots", "Plotting")
+    extras.load("matplotlib", "plots", "Plotting")
+    task = _describe_task(results)
     taken: set[str] = set()
     constant = results.list_constant_metrics()
     for number, metric in enumerate(results.runs[PLAIN][0].curves):
@@ -30,10 +33,17 @@ def draw_metrics(results: Measurements, folder: Path) -> None:
             stem += f".{number}"
         taken.add(stem.casefold())
         panels = _create_panels(results, metric)
-        # Otherwise the text between two dollar signs is read as a formula.
-        with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):
-            path = folder / f"{stem}.png"
-            draw_panels(path, panels, size=(5.0, 3.8), nested=True, colors=_COLORS)
+        path = folder / f"{stem}.png"
+        draw_panels(
+            path, panels, size=(5.0, 3.8), nested=True, colors=_COLORS, task=task
+        )
+
+
+def _describe_task(results: Measurements) -> str:
+    """Name the app, which alone knows its dataset, model and partition."""
+    seeds = [seed for seed, run in enumerate(results.runs[PLAIN]) if not run.error]
+    clients = format_count(results.num_clients, "client")
+    return ", ".join(filter(None, [results.app_name, clients, describe_seeds(seeds)]))
 
 
 def _create_panels(results: Measurements, metric: str) -> list[Panel]:

@@ -152,6 +152,7 @@ def compare_app(
     # The first run tells the number of clients, since a script chooses its own.
     comparison = Comparison(0, settings, links, dict(tolerances or {}))
     comparison.directions = _check_directions(directions or {})
+    comparison.app_name = loaded.folder.name
     logs = None
     if out is not None:
         extras.load("matplotlib", "plots", "--out")

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import zip_longest
 
 from fl_lowrank.strategies.ledger import format_size
 
 from .direction import find_direction
 from .effect import Difference, Effect, count_last_rounds, is_before_training
+from .layout import format_table, wrap_text
 from .measurements import Measurements
-from .next_steps import WIDTH, list_next_steps
-from .phrases import describe_saving
+from .next_steps import list_next_steps
+from .phrases import describe_saving, format_count
 from .record import CONTROL, PLAIN
 from .verdict import judge_setting, list_violations
 
@@ -27,22 +26,16 @@ def format_report(comparison: Measurements) -> str:
     effects = comparison.effects
     plain = comparison.runs[PLAIN][0]
     title = (
-        f"{_count(comparison.num_clients, 'client')}, "
-        f"{_count(plain.num_rounds, 'round')}, "
-        f"{_count(effects[PLAIN].num_seeds, 'seed')}. Final metrics, as differences to "
-        "plain Flower:"
-    )
-    rows = list(_list_rows(comparison, effects))
-    widths = [max(map(len, column)) for column in zip_longest(*rows, fillvalue="")]
-    lines = (
-        "   ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])])
-        for row in rows
+        f"{format_count(comparison.num_clients, 'client')}, "
+        f"{format_count(plain.num_rounds, 'round')}, "
+        f"{format_count(effects[PLAIN].num_seeds, 'seed')}. Final metrics, as "
+        "differences to plain Flower:"
     )
     verdicts = (judge_setting(comparison, x) for x in comparison.runs if x != PLAIN)
     parts = [
         _fill(list_alerts(comparison)),
         title,
-        "\n".join(line.rstrip() for line in lines),
+        format_table(list(_list_rows(comparison, effects))),
         _fill(list_notes(comparison)),
         _describe_first_exception(comparison),
         *list_next_steps(comparison, effects),
@@ -115,7 +108,8 @@ def _list_rows(
     yield format_traffic("uplink", lambda x: (x.bytes_up, x.ratio_up))
     yield format_traffic("downlink", lambda x: (x.bytes_down, x.ratio_down))
     yield format_traffic("total", lambda x: (x.bytes_up + x.bytes_down, x.ratio))
-    last = f"  last {_count(count_last_rounds(run), 'round').removeprefix('1 ')}"
+    rounds = format_count(count_last_rounds(run), "round")
+    last = f"  last {rounds.removeprefix('1 ')}"
     yield format_traffic(last, lambda x: (x.bytes_last_rounds, x.ratio_last_rounds))
     if any(x.has_notable_overhead for x in others):
         yield format_row(
@@ -306,11 +300,7 @@ def _format_speed(bits_per_second: float) -> str:
 
 
 def _fill(notes: Iterable[str]) -> str:
-    """Wrap notes, but keep the names of files and options in one piece."""
-    wrapper = textwrap.TextWrapper(
-        WIDTH, break_long_words=False, break_on_hyphens=False
-    )
-    return "\n".join(wrapper.fill(_escape(" ".join(note.split()))) for note in notes)
+    return "\n".join(wrap_text(_escape(" ".join(note.split()))) for note in notes)
 
 
 def _escape(text: str) -> str:
@@ -320,7 +310,3 @@ def _escape(text: str) -> str:
 def _join_names(names: list[str]) -> str:
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     return ", ".join(names[:_MAX_NAMES]) + more
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -13,15 +13,16 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.compare.figure_text import describe_seeds
 
 from . import comparison
-from .results import Results
+from .results import SEEDS, Results
 
 #: The key of the PNG's text field that identifies the figures in the picture.
 DIGEST_KEY = "Results"
 _TITLES = {
-    "cifar10": "CNN on non-IID CIFAR-10",
-    "distilgpt2": "LoRA fine-tuning of distilgpt2",
+    "cifar10": "CNN on non-IID CIFAR-10\n10 clients, Dirichlet 0.5",
+    "distilgpt2": "LoRA fine-tuning of distilgpt2 on Shakespeare\n4 clients by role",
 }
 _LABELS = {
     "cifar10": "Accuracy (%), higher is better",
@@ -91,7 +92,8 @@ def _draw_task(axes: Axes, results: Results, task: str) -> None:
             linestyle="-" if len(methods) > 1 else "",
             label=family,
         )
-    axes.set(title=_TITLES[task], ylabel=_LABELS[task], xscale="log")
+    axes.set_title(f"{_TITLES[task]}, {describe_seeds(SEEDS[:3])}", fontsize="medium")
+    axes.set(ylabel=_LABELS[task], xscale="log")
     axes.set_xlabel("Total traffic in both directions (MB, log scale)")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.yaxis.set_inverted(task == "distilgpt2")  # better is up in both panels

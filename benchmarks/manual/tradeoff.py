@@ -8,7 +8,8 @@ from statistics import fmean
 
 from fl_lowrank.compare.effect import compute_standard_error
 from simulations.experiments.tradeoff import BASELINE, SIZES, TRADEOFF
-from simulations.report.tradeoff import Point, draw_tradeoff
+from simulations.report.task_line import describe_task
+from simulations.report.tradeoff import Baseline, Point, draw_tradeoff
 
 from .picture import DIGEST_KEY, compute_digest
 from .policy import Setup
@@ -22,6 +23,8 @@ from .results import (
     format_table,
 )
 from .simulating import simulate_run
+
+_SEEDS = SEEDS[:3]
 
 
 def measure(setting: str, seed: int, **overrides: str) -> Figures:
@@ -65,9 +68,14 @@ def draw_families(results: Results, path: Path) -> None:
         megabytes = results.average("up", setting=setting) / 1e6
         point = Point(size.label, megabytes, fmean(gaps), compute_standard_error(gaps))
         lines.setdefault(size.family, []).append(point)
-    baseline = results.average("up", setting=BASELINE) / 1e6
+    baseline = Baseline(
+        results.average("up", setting=BASELINE) / 1e6,
+        results.average("accuracy", setting=BASELINE) / 100,
+    )
+    run = TRADEOFF.runs({}, None)[0]
+    task = describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS)
     metadata = {DIGEST_KEY: compute_digest(results, "accuracy", "up")}
-    draw_tradeoff([path], lines, baseline, metadata=metadata)
+    draw_tradeoff([path], lines, baseline, task, metadata)
 
 
 SIMULATED_TRADEOFF = Benchmark(
@@ -75,7 +83,7 @@ SIMULATED_TRADEOFF = Benchmark(
     [
         {"setting": setting, "seed": seed, **overrides}
         for setting, overrides in TRADEOFF.settings.items()
-        for seed in SEEDS[:3]
+        for seed in _SEEDS
     ],
     tabulate,
     describe=describe,

@@ -14,6 +14,7 @@ from typing import Any
 from rich.console import Console
 
 from ..common.command import run_command
+from ..common.console import create_console
 from ..errors import SimulationError
 from ..report.main import write_report
 from ..runner.gpus import use_usable_gpus
@@ -27,7 +28,7 @@ from .settings import DecentralisedSettings
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the requested experiment; return 0 only if every run completed."""
-    return run_command(lambda: _run(read_arguments(argv), Console()))
+    return run_command(lambda: _run(read_arguments(argv), create_console()))
 
 
 def _run(arguments: DecentralisedArguments, console: Console) -> None:
@@ -36,7 +37,7 @@ def _run(arguments: DecentralisedArguments, console: Console) -> None:
     runs = runs_to_do(
         asked, root, _with_defaults, arguments.compared, resume=arguments.resume
     )
-    console.print(_plan(arguments), markup=False, highlight=False, soft_wrap=True)
+    console.print(_plan(arguments), soft_wrap=True)
     start = time.monotonic()
     devices = {run.device for run in runs} - {"cpu"}
     # A name such as cuda:1 must keep its meaning, so then no GPU is hidden.

@@ -13,6 +13,7 @@ from rich.console import Console
 from fl_lowrank.parsing import command as typed
 
 from ..common.command import run_command
+from ..common.console import create_console
 from ..errors import SimulationError
 from ..runner.gpus import use_usable_gpus
 from ..storage.results import folder_name
@@ -30,7 +31,7 @@ PUBLISHED = _IN_WHEEL if _IN_WHEEL.is_dir() else _IN_CLONE
 
 def main(argv: Sequence[str] | None = None) -> int:
     """List the claims, or measure those of one paper."""
-    return run_command(lambda: _run(argv, Console()))
+    return run_command(lambda: _run(argv, create_console()))
 
 
 def _run(argv: Sequence[str] | None, console: Console) -> None:
@@ -71,7 +72,7 @@ def _measure(name: str, settings: Settings, out: Path, console: Console) -> None
         )
     torch.set_num_threads(1)  # the tensors are small
     for number, (key, action) in enumerate(left.items(), 1):
-        console.print(f"{number} of {len(left)}: {key}", markup=False, highlight=False)
+        console.print(f"{number} of {len(left)}: {key}")
         measured.add(key, partial(action, out / RUNS / name / folder_name(key)))
     console.print(terminal_table(name, study, measured))
     study.draw(measured, out / f"{name}.png")

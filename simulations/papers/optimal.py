@@ -11,6 +11,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.compare.drawing import Panel, draw_panels
+from fl_lowrank.compare.figure_text import describe_seeds
 from fl_lowrank.research import bounds
 from fl_lowrank.wire.payloads import data_size
 
@@ -228,7 +229,8 @@ def _draw(measured: Measured, path: Path) -> None:
         for task in _TASKS
         for step in _STEPS
     ]
-    draw_panels(path, panels)
+    datasets = "diabetes (ridge regression) / breast cancer (logistic regression)"
+    draw_panels(path, panels, task=f"{datasets}, 1 client, {describe_seeds(_SEEDS)}")
 
 
 _PAPER: Sequence[tuple[str, str, str]] = (

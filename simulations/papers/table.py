@@ -23,16 +23,24 @@ def command(name: str) -> str:
 
 
 def terminal_table(name: str, study: Study, measured: Measured) -> Table:
-    """Tabulate a paper's claims and open questions for the terminal."""
-    table = Table(title=f"{study.title}: {command(name)}", title_justify="left")
-    for column in _COLUMNS:
-        table.add_column(column, overflow="fold")
+    """Tabulate a paper's claims and open questions for the terminal.
+
+    A claim's fields are rows, since four columns are too narrow for spec strings.
+    """
+    title = f"{study.title}: {command(name)}"
+    table = Table(title=title, title_justify="left", show_header=False)
+    table.add_column(style="bold", max_width=len("Reported in"))
+    table.add_column(overflow="fold")
     for claim in (*study.claims, *study.questions):
         found = _found(claim, measured)
         cut = f"shortened run: {found.cut}" if found and found.cut else ""
         parts = (found.figure, found.details, cut) if found else (_MISSING,)
         shown = "\n".join(filter(None, parts))
-        table.add_row(claim.text, _verdict(found), shown, claim.figure)
+        cells = claim.text, _verdict(found), shown, claim.figure
+        for heading, cell in zip(_COLUMNS, cells, strict=True):
+            if cell:
+                table.add_row(heading, cell)
+        table.add_section()
     return table
 
 

@@ -5,17 +5,13 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from rich.table import Table
-from rich.text import Text
-
 from ..errors import SimulationError
 from ..server.array_sizes import merge_groups
-from .summary import Summary
+from .summary import FLOAT32_BYTES, Summary
+from .tables import ResultTable
 
-_FLOAT32_BYTES = 4
 
-
-def array_table(summary: Summary) -> Table:
+def array_table(summary: Summary) -> ResultTable:
     """Break down the average uplink message of a setting by array.
 
     The average is over all clients, rounds and seeds. Arrays that are encoded as one
@@ -36,16 +32,11 @@ def array_table(summary: Summary) -> Table:
     sizes = merge_groups(measured)
     total = sum(entry["bytes_up"] for entry in rounds)
     shapes = summary.config.get("arrays", {})
-    table = Table(title=Text(summary.name), title_justify="left", padding=0)
-    table.add_column("Array", overflow="fold")
-    for column in (
-        "Entries",
-        "Bytes in\nfloat32",
-        "Bytes\nsent",
-        "Share of\nmessage",
-        "Compression\nratio",
-    ):
-        table.add_column(column, justify="right", no_wrap=True)
+    headers = [
+        *("Entries", "Bytes in\nfloat32", "Bytes\nsent"),
+        *("Share of\nmessage", "Compression\nratio"),
+    ]
+    table = ResultTable(headers, title=summary.name, label_header="Array")
     for names, size in sizes.items():
         numel = sum(math.prod(shapes.get(name, ())) for name in names.split(", "))
         _add_row(table, _group_label(names), numel, size / num_messages, size / total)
@@ -56,11 +47,13 @@ def array_table(summary: Summary) -> Table:
     return table
 
 
-def _add_row(table: Table, name: str, numel: int, size: float, share: float) -> None:
-    dense = _FLOAT32_BYTES * numel
+def _add_row(
+    table: ResultTable, name: str, numel: int, size: float, share: float
+) -> None:
+    dense = FLOAT32_BYTES * numel
     numbers = (f"{numel:,}", f"{dense:,}") if numel else ("", "")
     ratio = f"{dense / size:.1f}x" if numel and size else ""
-    table.add_row(Text(name), *numbers, f"{size:,.0f}", f"{share:.1%}", ratio)
+    table.add_row(name, *numbers, f"{size:,.0f}", f"{share:.1%}", ratio)
 
 
 def _group_label(names: str) -> str:

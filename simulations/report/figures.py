@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,24 +17,23 @@ from fl_lowrank.compare.drawing import (
     draw_panels,
 )
 
-from .summary import NUM_LAST, Summary
+from .summary import Summary
+from .task_line import describe_rows
 
-#: Curves with at least this many evaluations are smoothed by a running mean.
-_MANY_EVALUATIONS = 25
 _FEW_HOURS = 3.0  # runs up to this length are plotted in minutes
 
 
 def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
     """Plot test accuracy against rounds, uplink traffic and total traffic.
 
-    Language models are plotted by test loss. Long curves show the running mean of five
-    evaluations over a faint trace of the raw values. One panel zooms in on the second
-    half of the rounds, to separate curves that end close together. With a virtual clock
-    that panel shows time instead, because the length of a round depends on the
-    strategy. With several seeds, a band spans their lowest and highest values.
+    Language models are plotted by test loss. One panel zooms in on the second half of
+    the rounds, to separate curves that end close together. With a virtual clock that
+    panel shows time instead, because the length of a round depends on the strategy.
+    With several seeds, a band spans their lowest and highest values. The figure is also
+    saved as a PDF.
     """
     half = max(summary.num_rounds for summary in summaries) / 2
-    by_loss = all(summary.is_text for summary in summaries)
+    metric = "loss" if all(summary.is_text for summary in summaries) else "accuracy"
     rounds: dict[str, Curve] = {}
     at_end: dict[str, Curve] = {}
     by_up: dict[str, Curve] = {}
@@ -45,6 +43,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
     unit, factor = ("hours", 1.0) if end > _FEW_HOURS else ("minutes", 60.0)
     for summary in summaries:
         at = summary.evaluated_rounds
+        by_seed = summary.read_evaluations(metric)
         # Nothing was sent before round 1, and the scale is logarithmic.
         for curves, x, shown in (
             (rounds, at, at >= 0),
@@ -53,10 +52,8 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             (by_all, summary.megabytes_sent, at > 0),
             (by_time, factor * summary.hours, at > 0),
         ):
-            curves[summary.name] = _curve(summary, by_loss, x, shown)
-    means = f" (running mean of {NUM_LAST})" if any(map(_is_long, summaries)) else ""
-    ylabel = f"Test {'loss' if by_loss else 'accuracy'}{means}"
-    ylabel += _describe_bands(summaries)
+            curves[summary.name] = _average_seeds(x[shown], by_seed[:, shown])
+    ylabel = f"Test {metric}{_describe_bands(summaries)}"
     panels = [
         Panel("Round", ylabel, rounds),
         Panel("Round (second half of the run)", ylabel, at_end),
@@ -68,8 +65,8 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             Panel(f"Simulated time ({unit})", ylabel, by_time, log="x"),
             panels[0],
         ]
-    pale_label = "faint lines: without the running mean" if means else ""
-    draw_panels(path, panels, colors=_choose_colors(summaries), pale_label=pale_label)
+    colors, task = _choose_colors(summaries), describe_rows(summaries)
+    draw_panels(path, panels, colors=colors, task=task, with_pdf=True)
 
 
 def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
@@ -96,17 +93,8 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
         ),
         Panel("Uplink + downlink traffic (MB)", "", by_bytes),
     ]
-    draw_panels(
-        path, panels, size=(4.2, 2.7), dpi=200, colors=_choose_colors(summaries)
-    )
-
-
-def running_mean(values: NDArray[np.float64], window: int) -> NDArray[np.float64]:
-    """Return the trailing mean of each value, over at most `window` values."""
-    ends = np.arange(1, len(values) + 1)
-    starts = np.maximum(ends - window, 0)
-    sums = np.concatenate(([0.0], np.cumsum(values)))
-    return np.asarray((sums[ends] - sums[starts]) / (ends - starts))
+    colors, task = _choose_colors(summaries), describe_rows(summaries)
+    draw_panels(path, panels, size=(4.2, 2.7), dpi=200, colors=colors, task=task)
 
 
 def _choose_colors(summaries: Sequence[Summary]) -> dict[str, str]:
@@ -118,17 +106,6 @@ def _choose_colors(summaries: Sequence[Summary]) -> dict[str, str]:
     return {found[0]: color for color, found in names.items() if found}
 
 
-def _curve(
-    summary: Summary, by_loss: bool, x: NDArray[Any], shown: NDArray[np.bool_]
-) -> Curve:
-    by_seed = summary.read_evaluations("loss" if by_loss else "accuracy")
-    measured = _average_seeds(x[shown], by_seed[:, shown])
-    if not _is_long(summary):
-        return measured
-    smooth = np.array([running_mean(values, NUM_LAST) for values in by_seed])
-    return replace(_average_seeds(x[shown], smooth[:, shown]), pale=measured.y)
-
-
 def _average_seeds(x: NDArray[Any], by_seed: NDArray[np.float64]) -> Curve:
     """Return the mean curve, with the range of the seeds if there are several."""
     spread = (by_seed.min(axis=0), by_seed.max(axis=0)) if len(by_seed) > 1 else None
@@ -138,7 +115,3 @@ def _average_seeds(x: NDArray[Any], by_seed: NDArray[np.float64]) -> Curve:
 def _describe_bands(summaries: Sequence[Summary]) -> str:
     has_bands = any(len(summary.runs) > 1 for summary in summaries)
     return "\nBands: range of the seeds" if has_bands else ""
-
-
-def _is_long(summary: Summary) -> bool:
-    return len(summary.evaluated_rounds) >= _MANY_EVALUATIONS

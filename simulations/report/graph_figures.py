@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import networkx as nx
 import numpy as np
 import torch
 from matplotlib.ticker import MaxNLocator
 
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels, new_figure
+from fl_lowrank.compare.drawing import (
+    Curve,
+    Panel,
+    draw_panels,
+    new_figure,
+    save_figure,
+)
+from fl_lowrank.compare.figure_text import make_literal, wrap_label, write_task
 from fl_lowrank.research.mixing.weights import Mixing
 from fl_lowrank.research.topology import Topology
 
 from .summary import Summary
+from .task_line import describe_rows
 
 #: Larger graphs get a circular layout, because the time of the Kamada-Kawai layout is
 #: quadratic in the number of vertices.
@@ -61,14 +67,12 @@ def write_curves(path: Path, summaries: Sequence[Summary]) -> None:
         panels.append(
             Panel("Traffic per edge, both directions (MB)", label, by_edge, log="x")
         )
-    draw_panels(path, panels)
+    draw_panels(path, panels, task=describe_rows(summaries), with_pdf=True)
 
 
-def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
-    """Draw a topology next to the eigenvalues of its mixing matrix.
-
-    `graph` is the content of a decentralised run's partition.json.
-    """
+def write_graph(path: Path, summary: Summary) -> None:
+    """Draw a setting's topology next to the eigenvalues of its mixing matrix."""
+    graph = summary.graph
     edges = tuple((int(i), int(j)) for i, j in graph["edges"])
     weights = torch.tensor(graph["weights"], dtype=torch.float64)
     mixing = Mixing(Topology(int(graph["num_agents"]), edges), weights)
@@ -86,8 +90,9 @@ def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
         )
     x, y = zip(*at, strict=True)
     drawing.scatter(x, y, s=1500 / (n + 5), color="black", zorder=2)
-    title = textwrap.fill(f"{name}: {n} clients, {len(edges)} edges", _TITLE_WIDTH)
+    title = wrap_label(f"{summary.name}: {n} clients, {len(edges)} edges", _TITLE_WIDTH)
     drawing.set(aspect="equal", title=title)
+    make_literal(drawing.title)
     drawing.axis("off")
     values = torch.linalg.eigvalsh(mixing.matrix).flip(0).tolist()
     spectrum.plot(range(1, n + 1), values, "o")
@@ -102,7 +107,8 @@ def write_graph(path: Path, name: str, graph: Mapping[str, Any]) -> None:
         title=f"rho {mixing.rho:.4f}, algebraic connectivity {connectivity:.4f}",
     )
     spectrum.grid(alpha=0.3)
-    figure.savefig(path, dpi=120)
+    write_task(figure, describe_rows([summary]))
+    save_figure(figure, path, dpi=120)
 
 
 def _positions(topology: Topology) -> list[tuple[float, float]]:

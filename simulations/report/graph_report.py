@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from rich.table import Table
-
 from .summary import Summary
-from .tables import new_table
+from .tables import ResultTable
 
 MEASURED = (
     *("accuracy", "accuracy_deviation", "accuracy_of_mean", "consensus_distance"),
@@ -16,9 +14,9 @@ MEASURED = (
 )
 
 
-def graph_table(summaries: Sequence[Summary]) -> Table:
+def graph_table(summaries: Sequence[Summary]) -> ResultTable:
     """Tabulate accuracy, consensus distance and traffic at the last evaluation."""
-    table = new_table(
+    table = ResultTable(
         [
             *("Client\naccuracy (%)", "Averaged\nmodel (%)", "Consensus\ndistance"),
             *("MB per\nedge", "Ratio", "Time\n(s)"),
@@ -47,11 +45,11 @@ def draw(root: Path, summaries: Sequence[Summary]) -> None:
     """Plot the curves of all settings, and draw each distinct graph once."""
     from .graph_figures import write_curves, write_graph
 
-    write_curves(root / "curves.png", summaries)
     graphs = {
         (str(summary.graph["edges"]), str(summary.graph["weights"])): summary
         for summary in reversed(summaries)
         if summary.graph["edges"]
     }
     for summary in graphs.values():
-        write_graph(root / f"graph-{summary.name}.png", summary.name, summary.graph)
+        write_graph(root / f"graph-{summary.name}.png", summary)
+    write_curves(root / "curves.png", summaries)

@@ -6,18 +6,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
-from fl_lowrank.strategies.ledger import format_size
 
 from ..common.command import run_command
+from ..common.console import create_console
 from ..errors import SimulationError
 from .array_report import array_table
 from .baseline import SOURCE, baseline_of
@@ -25,8 +25,9 @@ from .differences import Difference, find_baseline, subtract_baseline
 from .figures import write_figure, write_picture
 from .graph_report import draw, graph_table
 from .notes import notes
+from .overhead import estimate_network_ratio
 from .partition_figure import write_partition_figure
-from .spreadsheet import Row, list_graph_rows, list_rows, write_csv
+from .spreadsheet import list_graph_rows, list_rows, write_csv
 from .summary import (
     BALANCED,
     IDENTITY,
@@ -35,7 +36,7 @@ from .summary import (
     choose_metrics,
     read_summaries,
 )
-from .tables import format_megabytes, new_table
+from .tables import ResultTable, format_megabytes
 from .tradeoff import write_tradeoff
 
 _LEVEL = 0.9
@@ -67,8 +68,10 @@ def write_report(
                 "with one kind only."
             )
         console.print(graph_table(summaries))
-        _save_rows(root, list_graph_rows(summaries), console)
-        draw(root, summaries)
+        with _skip_locked_file(console):
+            write_csv(root / "summary.csv", list_graph_rows(summaries))
+        with _skip_locked_file(console):
+            draw(root, summaries)
         return
     baseline = baseline_of(summaries)
     rows = [*summaries, baseline] if baseline else summaries
@@ -78,31 +81,38 @@ def write_report(
         console.print(table)
         console.print()
     console.print(_communication_table(rows))
-    if overhead := _describe_overhead(rows):
-        console.print(Text(overhead), soft_wrap=True)
     for note in [*notes(rows), *([SOURCE] if baseline else [])]:
-        console.print(note, markup=False, highlight=False)
+        console.print(Text(note))
     for summary in summaries if arrays else ():
+        console.print()
         console.print(array_table(summary))
-    _save_rows(root, list_rows(rows, target), console)
-    write_figure(root / "plot.png", rows)
-    write_partition_figure(root / "partition.png", summaries)
-    if paths := write_tradeoff(root, rows):
-        names = ", ".join(path.name for path in paths)
-        console.print(Text(f"The differences against the uplink's bytes: {names}."))
+    with _skip_locked_file(console):
+        write_csv(root / "summary.csv", list_rows(rows, target))
+    with _skip_locked_file(console):
+        write_figure(root / "plot.png", rows)
+    with _skip_locked_file(console):
+        write_partition_figure(root / "partition.png", summaries)
+    with _skip_locked_file(console):
+        if paths := write_tradeoff(root, rows):
+            names = ", ".join(path.name for path in paths)
+            console.print(Text(f"The differences against the uplink's bytes: {names}."))
     if len(summaries) == 1:
         conclusion = _conclusion(summaries[0], baseline)
-        console.print(f"\n{conclusion}", highlight=False, soft_wrap=True)
+        console.print(f"\n{conclusion}", soft_wrap=True)
 
 
-def _save_rows(root: Path, rows: Sequence[Row], console: Console) -> None:
+@contextmanager
+def _skip_locked_file(console: Console) -> Iterator[None]:
+    """Continue if a spreadsheet or PDF viewer locks a file, as on Windows."""
     try:
-        write_csv(root / "summary.csv", rows)
-    except PermissionError:  # on Windows, a spreadsheet locks the file that it shows
-        console.print(
-            "summary.csv is in use or read-only, and was not updated; close the file, "
-            "and run fl-lowrank simulate report."
+        yield
+    except PermissionError as error:
+        name = Path(error.filename).name if error.filename else "A file"
+        note = (
+            f"{name} is in use or read-only, and was not updated; close the file, and "
+            "run fl-lowrank simulate report."
         )
+        console.print(Text(note))
 
 
 def _conclusion(summary: Summary, baseline: Summary | None) -> str:
@@ -147,7 +157,7 @@ def _choose_target(summaries: Sequence[Summary], level: float) -> float:
     return math.floor(best / _LEVEL_STEP) * _LEVEL_STEP
 
 
-def _training_table(summaries: Sequence[Summary], target: float) -> Table:
+def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
     """Tabulate the model quality of each setting, its compression error, and times."""
     is_text = all(summary.is_text for summary in summaries)
     if is_text:
@@ -162,16 +172,16 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
             if count == "1"
             else f"Test accuracy,\nmean of\nlast {count}"
         )
-        headers = [mean, "Final\naccuracy", f"{unit} to\n{target:.0%} accuracy"]
+        headers = [mean, "Final\naccuracy", f"{unit}\nto {target:.0%}\naccuracy"]
         caption = f"Test accuracy: {_describe_average(summaries)}"
     if any(len(summary.runs) > 1 for summary in summaries):
         caption += ", ± standard deviation over seeds"
     caption += ".\nnmse: mean squared compression error, relative to the squared norm"
     headers += ["Uplink\nnmse", "Encoding,\ndecoding\n(s)", "Wall\ntime\n(s)"]
-    table = new_table(headers, f"{caption}.", title="Training")
+    table = ResultTable(headers, f"{caption}.", title="Training")
     for summary in summaries:
         table.add_row(
-            Text(_label(summary)),
+            _label(summary),
             *((_loss(summary),) if is_text else _accuracy(summary, target)),
             "-" if summary.nmse is None else f"{summary.nmse:.3g}",
             f"{summary.codec_seconds:.1f}",
@@ -180,11 +190,11 @@ def _training_table(summaries: Sequence[Summary], target: float) -> Table:
     return table
 
 
-def _balanced_table(summaries: Sequence[Summary]) -> Table | None:
+def _balanced_table(summaries: Sequence[Summary]) -> ResultTable | None:
     """Tabulate the balanced accuracy, if the test classes differ much in size."""
     if BALANCED not in choose_metrics(summaries):
         return None
-    table = new_table(
+    table = ResultTable(
         [METRIC_NAMES[BALANCED], "Constant prediction"],
         "Balanced accuracy: mean of the classes' recalls, in the same evaluations.",
         title="Imbalanced test classes",
@@ -195,11 +205,11 @@ def _balanced_table(summaries: Sequence[Summary]) -> Table | None:
         if summary.has_metric(BALANCED):
             mean = summary.read_results(BALANCED).mean()
             cells[0] = _with_deviation(mean, summary.compute_deviation(BALANCED))
-        table.add_row(Text(_label(summary)), *cells)
+        table.add_row(_label(summary), *cells)
     return table
 
 
-def _paired_table(summaries: Sequence[Summary]) -> Table | None:
+def _paired_table(summaries: Sequence[Summary]) -> ResultTable | None:
     """Tabulate each row's difference to the row with ``identity()``, if one exists."""
     metrics = choose_metrics(summaries)
     rows = [
@@ -217,10 +227,10 @@ def _paired_table(summaries: Sequence[Summary]) -> Table | None:
         caption += "\n-: no baseline has these settings, seeds and rounds."
     unit, digits = ("", 4) if metrics == ["loss"] else ("\n(points)", 2)
     headers = [*(METRIC_NAMES[key] + unit for key in metrics), "Paired seeds"]
-    table = new_table(headers, caption, title=f"Difference to {IDENTITY}")
+    table = ResultTable(headers, caption, title=f"Difference to {IDENTITY}")
     for (summary, found), count in zip(rows, counts, strict=True):
         cells = (_format_difference(difference, digits) for difference in found)
-        table.add_row(Text(_label(summary)), *cells, str(count))
+        table.add_row(_label(summary), *cells, str(count))
     return table
 
 
@@ -247,32 +257,27 @@ def _describe_average(summaries: Sequence[Summary]) -> str:
     )
 
 
-def _describe_overhead(summaries: Sequence[Summary]) -> str:
-    """Return the line with each row's traffic in a deployment; "" for old files."""
-    rows = "; ".join(
-        f"{s.name} {' + '.join(format_size(round(x)) for x in s.socket_bytes)}"
-        for s in summaries
-        if all(s.socket_bytes)
-    )
-    return rows and f"Estimated uplink + downlink with Flower's overhead: {rows}."
-
-
-def _communication_table(summaries: Sequence[Summary]) -> Table:
+def _communication_table(summaries: Sequence[Summary]) -> ResultTable:
     """Tabulate the traffic and the compression ratios of each setting."""
-    table = new_table(
+    table = ResultTable(
         [
-            *("Uplink\n(MB)", "Downlink\n(MB)", "Evaluation\n(MB)"),
+            *("Uplink\n(MB)", "Downlink\n(MB)", "Eval.\n(MB)"),
             *("Uplink\nratio", "Downlink\nratio", "Total\nratio"),
+            "Total\nwith\noverhead",
         ],
         "MB: sum over all clients and rounds, without Flower's overhead.\n"
-        "Ratio: compression ratio, uncompressed size / bytes sent.",
+        "Eval.: the clients' evaluation, in both directions.\n"
+        "Ratio: compression ratio, uncompressed size / bytes sent.\n"
+        "With overhead: estimated total ratio on the network, against plain Flower.\n"
+        "Both sides include Flower's overhead, which fl-lowrank also reduces.",
         title="Communication",
     )
     for summary in summaries:
         sizes = summary.bytes_up, summary.bytes_down, summary.bytes_evaluate
-        ratios = summary.uplink_ratio, summary.downlink_ratio, summary.total_ratio
+        ratios = [summary.uplink_ratio, summary.downlink_ratio, summary.total_ratio]
+        ratios.append(estimate_network_ratio(summary))
         table.add_row(
-            Text(_label(summary)),
+            _label(summary),
             *map(format_megabytes, sizes),
             *(f"{ratio:.1f}x" if ratio else "-" for ratio in ratios),
         )
@@ -330,12 +335,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--picture",
         type=Path,
-        help="also plot accuracy against time and against traffic into this PNG file",
+        help="also plot accuracy against time and traffic into this PNG or PDF file",
     )
 
     def report() -> None:
         found = parser.parse_args(command.normalize_flags(argv))
-        write_report(found.root, Console(), found.level, arrays=found.arrays)
+        write_report(found.root, create_console(), found.level, arrays=found.arrays)
         if found.picture is not None:
             write_picture(found.picture, read_summaries(found.root))
 

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fl_lowrank.compare.drawing import new_figure
+from fl_lowrank.compare.drawing import new_figure, save_figure
+from fl_lowrank.compare.figure_text import make_literal, wrap_label
 
 from .summary import Summary
+from .task_line import describe_task
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -19,6 +21,7 @@ _MAX_PANELS = 12
 #: More classes or clients than this do not each get a label.
 _MAX_LABELS = 20
 _MAX_NAME = 24
+_TITLE_WIDTH = 105
 
 
 def write_partition_figure(path: Path, summaries: Sequence[Summary]) -> None:
@@ -35,11 +38,10 @@ def write_partition_figure(path: Path, summaries: Sequence[Summary]) -> None:
         return
     figure, panels = new_figure(len(rows), 1, (10, 4.5))
     for axes, row in zip(panels, rows, strict=True):
-        title = f"Partition {row.settings.get('partition')}"
-        title += f", seed {min(row.seeds)}" if row.seeds else ""
-        title += f" ({row.name})" if len(rows) > 1 else ""
+        title = describe_task(row.settings, row.num_clients, sorted(row.seeds)[:1])
+        title += f"\n{row.name}" if len(rows) > 1 else ""
         _draw_counts(axes, row, title)
-    figure.savefig(path, dpi=150)  # a pixel for each of 1,000 clients
+    save_figure(figure, path, dpi=150)  # a pixel for each of 1,000 clients
 
 
 def _draw_counts(axes: Axes, row: Summary, title: str) -> None:
@@ -63,9 +65,9 @@ def _draw_counts(axes: Axes, row: Summary, title: str) -> None:
     if 0 < len(names) <= _MAX_LABELS:
         # The default font lacks many scripts, so such classes keep their numbers.
         labels = [x[:_MAX_NAME] if x.isascii() else str(i) for i, x in enumerate(names)]
-        axes.set_yticks(range(len(names)), labels, parse_math=False)
+        axes.set_yticks(range(len(names)), labels, parse_math=False, usetex=False)
     totals = axes.inset_axes((0, 1.04, 1, 0.22), sharex=axes)
     totals.stairs(counts[order].sum(axis=1), np.arange(len(order) + 1) - 0.5, fill=True)
     totals.set_ylabel("Samples")
     totals.tick_params(bottom=False, labelbottom=False)
-    totals.set_title(title, parse_math=False)
+    make_literal(totals.set_title(wrap_label(title, _TITLE_WIDTH), fontsize="medium"))

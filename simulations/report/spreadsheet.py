@@ -8,6 +8,7 @@ from pathlib import Path
 
 from .differences import find_baseline, subtract_baseline
 from .graph_report import MEASURED
+from .overhead import estimate_network_ratio
 from .summary import BALANCED, Summary
 
 Row = dict[str, str | float | None]
@@ -26,6 +27,7 @@ def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
         | _describe_quality(summary, summaries)
         | _describe_costs(summary, target)
         | {"final_accuracy": float(summary.accuracy[-1])}
+        | {"total_ratio_with_overhead": estimate_network_ratio(summary) or None}
         for summary in summaries
     ]
 

@@ -19,6 +19,7 @@ _ALONE = "."  # the folder holds a single run, which is named after its uplink
 #: The reported accuracy is the mean of up to this many final evaluations.
 NUM_LAST = 5
 IDENTITY = "identity()"
+FLOAT32_BYTES = 4
 #: The mean of the classes' recalls.
 BALANCED = "balanced_accuracy"
 METRIC_NAMES = {
@@ -158,27 +159,22 @@ class Summary:
     @property
     def bytes_up(self) -> float:
         """Uplink bytes of the updates in one run, including envelopes."""
-        return self._total("bytes_up")
+        return self.total("bytes_up")
 
     @property
     def bytes_down(self) -> float:
         """Downlink bytes of the training requests in one run."""
-        return self._total("bytes_down")
+        return self.total("bytes_down")
 
     @property
     def bytes_evaluate(self) -> float:
         """Bytes of the evaluation messages in one run, uplink plus downlink."""
-        return self._total("bytes_down_evaluate") + self._total("bytes_up_evaluate")
-
-    @property
-    def socket_bytes(self) -> tuple[float, float]:
-        """Estimated uplink and downlink bytes with Flower's overhead; 0 if unknown."""
-        return self._total("bytes_up_socket"), self._total("bytes_down_socket")
+        return self.total("bytes_down_evaluate") + self.total("bytes_up_evaluate")
 
     @property
     def bytes_up_dense(self) -> float:
         """Bytes that the same updates take in float32."""
-        return self._total("bytes_up_dense")
+        return self.total("bytes_up_dense")
 
     @property
     def uplink_ratio(self) -> float:
@@ -191,14 +187,14 @@ class Summary:
 
         It is 0 for older result files, which lack the uncompressed size.
         """
-        sent = self._total("bytes_down") + self._total("bytes_down_evaluate")
-        return self._total("bytes_down_dense") / max(sent, 1.0)
+        sent = self.total("bytes_down") + self.total("bytes_down_evaluate")
+        return self.total("bytes_down_dense") / max(sent, 1.0)
 
     @property
     def total_ratio(self) -> float:
         """Compression ratio of all messages, uplink plus downlink; 0 if unknown."""
-        dense = self._total("bytes_down_dense")
-        dense += self._total("bytes_up_dense") if dense else 0.0
+        dense = self.total("bytes_down_dense")
+        dense += self.total("bytes_up_dense") if dense else 0.0
         return dense / max(self.bytes_up + self.bytes_down + self.bytes_evaluate, 1.0)
 
     @property
@@ -212,7 +208,7 @@ class Summary:
     @property
     def codec_seconds(self) -> float:
         """Seconds spent in one run on encoding (by all clients) and decoding."""
-        return self._total("encode_seconds") + self._total("decode_seconds")
+        return self.total("encode_seconds") + self.total("decode_seconds")
 
     @property
     def megabytes_sent_up(self) -> NDArray[np.float64]:
@@ -232,6 +228,10 @@ class Summary:
         All values are 0 if the run had no virtual clock.
         """
         return self._table("hours").mean(axis=0)[self.evaluated_rounds]
+
+    def total(self, key: str) -> float:
+        """Return the sum of a metric over the rounds, averaged over seeds."""
+        return float(self._table(key).sum(axis=1).mean())
 
     def column(self, key: str) -> NDArray[np.float64]:
         """Return a metric of a decentralised run by evaluation, averaged over seeds."""
@@ -269,9 +269,6 @@ class Summary:
     def _megabytes(self, key: str) -> NDArray[np.float64]:
         by_round = self._table(key).mean(axis=0).cumsum() / 1e6
         return by_round[self.evaluated_rounds]
-
-    def _total(self, key: str) -> float:
-        return float(self._table(key).sum(axis=1).mean())
 
     def _table(self, key: str) -> NDArray[np.float64]:
         """Return a metric by seed and round, for rounds that all seeds completed."""

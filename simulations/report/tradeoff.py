@@ -12,18 +12,21 @@ from fl_lowrank.compare.drawing import (
     DEFAULT_COLOR,
     choose_styles,
     new_figure,
+    save_figure,
     scale_axes,
-    write_legend,
 )
+from fl_lowrank.compare.figure_text import make_literal, write_legend, write_task
 
 from ..experiments.labels import split_label
 from ..experiments.tradeoff import BASELINE, PRESETS, SIZES
 from ..storage.results import folder_name
 from .differences import find_baseline, subtract_baseline
 from .summary import METRIC_NAMES, Summary, choose_metrics
+from .task_line import describe_rows
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.lines import Line2D
 
 #: Where a point's label may go, in typographic points, in order of preference.
 _OFFSETS = [(x, y) for step in range(8, 33, 6) for y in (step, -step) for x in (-4, 4)]
@@ -37,6 +40,23 @@ class Point(NamedTuple):
     megabytes: float
     difference: float
     standard_error: float | None = None
+
+
+class Baseline(NamedTuple):
+    """The uplink traffic of uncompressed training, and its value of the metric."""
+
+    megabytes: float
+    value: float
+    metric: str = "accuracy"
+
+    def describe(self) -> str:
+        """Return the entry of the legend."""
+        value = f"{self.value:.3f}" if self.metric == "loss" else f"{self.value:.1%}"
+        digits = 2 if self.megabytes < 10 else 0
+        return (
+            f"uncompressed ({METRIC_NAMES[self.metric].lower()} {value}, "
+            f"{self.megabytes:,.{digits}f} MB)"
+        )
 
 
 def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
@@ -60,7 +80,9 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
             continue
         stem = f"tradeoff-{number}-{folder_name(variant)}" if variant else "tradeoff"
         paths = [root / f"{stem}.png", root / f"{stem}.pdf"]
-        draw_tradeoff(paths, lines, baseline.bytes_up / 1e6, metric, variant)
+        value = float(baseline.read_results(metric).mean())
+        plain = Baseline(baseline.bytes_up / 1e6, value, metric)
+        draw_tradeoff(paths, lines, plain, f"{describe_rows(rows)}\n{variant}".strip())
         written += paths
     return written
 
@@ -93,43 +115,43 @@ def _place_row(name: str) -> tuple[str, str]:
 def draw_tradeoff(
     paths: Sequence[Path],
     lines: Mapping[str, Sequence[Point]],
-    baseline_megabytes: float,
-    metric: str = "accuracy",
-    title: str = "",
+    baseline: Baseline,
+    task: str,
     metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Draw one line per family, and save the figure in the format of each path."""
     figure, (axes,) = new_figure(1, 1, (8.4, 4.8))
     # As a point, the baseline would squeeze all others into half of the figure.
-    digits = 2 if baseline_megabytes < 10 else 0
-    label = f"uncompressed ({baseline_megabytes:,.{digits}f} MB)"
-    axes.axhline(0, color=BASELINE_COLOR, linewidth=1, label=label)
+    label = baseline.describe()
+    legend = [axes.axhline(0, color=BASELINE_COLOR, linewidth=1, label=label)]
     styles = choose_styles(list(lines), {PRESETS: DEFAULT_COLOR})
     for family, points in lines.items():
-        _draw_line(axes, family, points, styles[family])
-    unit = "" if metric == "loss" else " (points)"
-    ylabel = f"{METRIC_NAMES[metric]} minus uncompressed{unit}"
+        legend.append(_draw_line(axes, family, points, styles[family]))
+    unit = "" if baseline.metric == "loss" else " (points)"
+    ylabel = f"{METRIC_NAMES[baseline.metric]} minus uncompressed{unit}"
     if any(p.standard_error is not None for line in lines.values() for p in line):
         ylabel += "\nBars: standard error, paired by seed"
     axes.set(xlabel="Uplink traffic of all clients (MB)", ylabel=ylabel)
-    axes.set_title(title, parse_math=False)
     axes.margins(x=0.1, y=0.12)
     scale_axes(axes, "x")
     axes.grid(alpha=0.3)
-    write_legend(figure, axes)
+    write_task(figure, task)
+    write_legend(figure, legend)
     figure.draw_without_rendering()  # fixes the layout, on which the labels depend
     _label_points(axes, [(p, styles[f]["color"]) for f in lines for p in lines[f]])
     for path in paths:
-        figure.savefig(path, dpi=200, metadata=metadata)
+        save_figure(figure, path, dpi=200, metadata=metadata)
 
 
 def _draw_line(
     axes: Axes, family: str, points: Sequence[Point], style: Mapping[str, Any]
-) -> None:
+) -> Line2D:
     _, x, y, errors = zip(*sorted(points, key=lambda p: p.megabytes), strict=True)
-    axes.plot(x, y, **style, label=family, zorder=3 if family == PRESETS else 2)
+    zorder = 3 if family == PRESETS else 2
+    (line,) = axes.plot(x, y, **style, label=family, zorder=zorder)
     bars = [error or 0.0 for error in errors]
     axes.errorbar(x, y, bars, fmt="none", ecolor=style["color"], elinewidth=0.8)
+    return line
 
 
 def _label_points(axes: Axes, points: Sequence[tuple[Point, Any]]) -> None:
@@ -139,13 +161,17 @@ def _label_points(axes: Axes, points: Sequence[tuple[Point, Any]]) -> None:
     places = [(point.megabytes, point.difference) for point, _ in points]
     taken = [Bbox([at, at]).padded(4) for at in axes.transData.transform(places)]
     lines = [x.get_path().transformed(x.get_transform()) for x in axes.get_lines()]
+    for bars in axes.collections:
+        lines += [bar.transformed(axes.transData) for bar in bars.get_paths()]
     for (point, color), place in zip(points, places, strict=True):
         text = axes.annotate(point.label, place, (0, 0), textcoords="offset points")
         text.set(color=color, size=8, va="center", in_layout=False)
+        make_literal(text)
         for x, y in _OFFSETS:
             text.set(position=(x, y), ha="left" if x > 0 else "right")
             box = text.get_window_extent()
             is_crossed = any(line.intersects_bbox(box, filled=False) for line in lines)
-            if not is_crossed and not box.count_overlaps(taken):
+            is_inside = axes.bbox.x0 <= box.x0 and box.x1 <= axes.bbox.x1
+            if is_inside and not is_crossed and not box.count_overlaps(taken):
                 break
         taken.append(text.get_window_extent().padded(1))

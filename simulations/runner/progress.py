@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from rich.console import Console
+from rich.columns import Columns
+from rich.console import Console, RenderableType
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.text import Text
 
 from ..report.tables import format_megabytes
 from ..storage.results import Round, RunFolder
@@ -39,16 +41,26 @@ class RunMonitor:
         self._num_reported = len(rounds)
 
 
+class _Bars(Progress):
+    """Shows the active runs, with their numbers on a second line to fit 80 columns."""
+
+    def get_renderables(self) -> Iterator[RenderableType]:
+        """Yield the lines of the runs that have begun, or else of the next run."""
+        pending = [task for task in self.tasks if not task.finished]
+        active = [task for task in pending if task.fields["numbers"]]
+        for task in active or pending[:1]:
+            yield Columns([Text(task.description), self.make_tasks_table([task])])
+            yield Text(f"  {task.fields['numbers'] or 'starting'}")
+
+
 class Display:
     """Shows progress bars in a terminal, and about ten lines per run otherwise."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
-        self._progress = Progress(
-            TextColumn("{task.description}", markup=False),
-            BarColumn(),
+        self._progress = _Bars(
+            BarColumn(bar_width=20),
             TextColumn("round {task.completed}/{task.total}"),
-            TextColumn("{task.fields[numbers]}"),
             TimeElapsedColumn(),
             console=console,
             disable=not _can_redraw(console),
@@ -77,25 +89,23 @@ class RunDisplay:
         self._name = name
         self._num_rounds = num_rounds
         self._bytes_up = 0
-        self._accuracy = 0.0
-        self._loss = 0.0
-        self._task = progress.add_task(name, total=num_rounds, numbers="starting")
+        self._last_evaluation = ""
+        self._task = progress.add_task(name, total=num_rounds, numbers="")
 
     def __call__(self, entry: Round) -> None:
         """Show a round, given as a line of rounds.jsonl."""
         number = entry["round"]
         self._bytes_up += entry["bytes_up"]
-        self._accuracy = entry.get("accuracy", self._accuracy)  # not in every round
-        self._loss = entry.get("loss", self._loss)
-        numbers = (
-            f"accuracy {self._accuracy:.3f}  loss {self._loss:.3f}  uplink "
-            f"{format_megabytes(self._bytes_up)} MB"
-        )
+        numbers = f"uplink {format_megabytes(self._bytes_up)} MB"
+        if "accuracy" in entry:
+            scores = f"accuracy {entry['accuracy']:.3f}  loss {entry['loss']:.3f}"
+            self._last_evaluation = f"  (round {number}: {scores})"
+            numbers += f"  {scores}"
+        else:
+            numbers += self._last_evaluation
         self._progress.update(self._task, completed=number, numbers=numbers)
+        has_bar = _can_redraw(self._console)
         every = max(1, self._num_rounds // _LINES_WITHOUT_TERMINAL)
-        if not _can_redraw(self._console) and number % every == 0:
-            self._console.print(
-                f"{self._name}: round {number}/{self._num_rounds}  {numbers}",
-                highlight=False,
-                soft_wrap=True,
-            )
+        if number == self._num_rounds or (not has_bar and number % every == 0):
+            line = f"{self._name}: round {number}/{self._num_rounds}  {numbers}"
+            self._console.print(Text(line), soft_wrap=not has_bar)

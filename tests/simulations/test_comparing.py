@@ -181,7 +181,7 @@ def test_the_report_of_the_default_fits_80_columns(tmp_path: Path) -> None:
     shown = reported(tmp_path, width=80)
     labels = [line.split("│")[0].strip() for line in shown.splitlines() if "│" in line]
     assert labels == ["default", "default"]  # one line in each table
-    assert "50% accuracy" in shown  # the heading is not cut off
+    assert "to 50%" in shown  # the heading is not cut off
     assert max(map(len, shown.splitlines())) <= 80
 
 

@@ -119,7 +119,6 @@ def test_a_row_of_the_summary_follows_from_the_rounds(tmp_path, capsys):
         expected |= {f"{key}_std": "", f"{key}_difference{unit}_stderr": ""}
     with (tmp_path / "summary.csv").open() as file:
         row = next(csv.DictReader(file, quoting=csv.QUOTE_NONNUMERIC))
+    assert f"{row.pop('total_ratio_with_overhead'):.1f}x\n" in capsys.readouterr().out
     assert row == pytest.approx(expected)
-    overhead = f"with Flower's overhead: a {add('bytes_up_socket') / 1000:.0f} kB + "
-    assert overhead in capsys.readouterr().out
     assert (tmp_path / "partition.png").read_bytes()[:4] == b"\x89PNG"

@@ -146,7 +146,6 @@ def test_the_baseline_and_the_default_keep_their_colors(step, tmp_path, figures)
         write_row(tmp_path, uplink, {0: 0.5}, uplink=uplink, rounds=30)
     report(tmp_path)
     lines, names = figures["plot.png"].axes[0].get_legend_handles_labels()
-    assert names.pop() == "faint lines: without the running mean"
     colors = {name: x.get_color() for name, x in zip(names, lines, strict=False)}
     assert (colors[PLAIN], colors["auto"]) == ("black", "tab:red")
     assert len(set(colors.values())) == len(uplinks)
@@ -158,8 +157,11 @@ def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
         more = {"size": (i + 1) * 500_000, "uplink": run.settings.uplink}
         write_row(tmp_path, run.setting, {0: 0.9 - i / 100}, counts=counts, **more)
     report(tmp_path)
-    assert set(figures) == {"plot.png", "tradeoff.png", "tradeoff.pdf"}
+    assert set(figures) == {"plot.png", "plot.pdf", "tradeoff.png", "tradeoff.pdf"}
     lines, names = figures["tradeoff.png"].axes[0].get_legend_handles_labels()
+    metric = "balanced accuracy 45.0%" if counts else "test accuracy 90.0%"
+    assert names[0] == f"uncompressed ({metric}, 1.00 MB)"
+    assert figures["tradeoff.png"].get_suptitle().startswith("digits, digits-cnn, ")
     assert names[1:] == [
         "presets",
         "low-rank",

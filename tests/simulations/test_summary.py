@@ -10,9 +10,8 @@ from rich.console import Console
 
 from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 from simulations.errors import SimulationError
-from simulations.report.figures import running_mean
 from simulations.report.main import main, write_report
-from simulations.report.summary import NUM_LAST, read_summaries
+from simulations.report.summary import read_summaries
 from simulations.storage.results import RunFolder
 
 
@@ -94,19 +93,6 @@ def test_summary_uses_only_rounds_that_all_seeds_evaluated(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_a_smoothed_curve_ends_at_the_accuracy_of_the_table(tmp_path: Path) -> None:
-    _write_run(tmp_path / "long" / "seed-0", [0.1 + 0.8 * (i % 3) for i in range(40)])
-    _write_run(tmp_path / "short" / "seed-0", [0.1, 0.4, 0.6])
-    long, _ = read_summaries(tmp_path)
-    smooth = running_mean(long.accuracy, NUM_LAST)
-    assert smooth[-1] == pytest.approx(long.last_accuracy)
-    assert smooth[:3] == pytest.approx([0.1, 0.5, 0.9])
-    assert running_mean(long.accuracy, 1) == pytest.approx(long.accuracy)
-    write_report(tmp_path, Console(file=io.StringIO()))
-    assert (tmp_path / "plot.png").stat().st_size > 10_000
-
-
-@pytest.mark.slow
 def test_curves_of_any_length_are_drawn_without_warnings(tmp_path: Path) -> None:
     panels = []
     for num_points in (1, 12, 13):
@@ -148,7 +134,7 @@ def test_report_prints_a_table_and_draws(tmp_path: Path) -> None:
     )
     assert training == ["a", "0.7250", "0.9500", "2", "-", "2.2", "-"]
     megabytes = "0.000200", "0.00200", "0.000403"
-    assert communication == ["a", *megabytes, "40.0x", "10.0x", "12.3x"]
+    assert communication == ["a", *megabytes, "40.0x", "10.0x", "12.3x", "-"]
     assert (tmp_path / "plot.png").read_bytes()[:4] == b"\x89PNG"
 
 

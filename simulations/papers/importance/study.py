@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl_lowrank.compare.drawing import Panel, draw_panels
+from fl_lowrank.compare.figure_text import describe_seeds
 
 from ..convex.descent import DescentMethod
 from ..convex.quadratics import Problem
@@ -259,7 +260,7 @@ def _draw(measured: Measured, path: Path) -> None:
                 uplink: curve(measured, _slides(uplink, number), in_bytes=False)
                 for uplink in operators
             },
-            title=f"mushrooms, {_clients(number)}, no error feedback",
+            title=f"mushrooms, {_clients(number)}, IID, no error feedback",
             log="xy",
         )
         for number in _CLIENTS
@@ -277,7 +278,8 @@ def _draw(measured: Measured, path: Path) -> None:
         )
         for data in ("mushrooms", "w8a")
     ]
-    draw_panels(path, [*slides, *sets])
+    task = f"LIBSVM datasets, logistic regression, {describe_seeds(_SEEDS)}"
+    draw_panels(path, [*slides, *sets], task=task)
 
 
 IMPORTANCE = Study(

@@ -14,6 +14,7 @@ from rich.table import Table
 from fl_lowrank.parsing import command
 
 from ...common.command import run_command
+from ...common.console import create_console
 from ...errors import SimulationError
 from .cases import COMMIT_RULES, SCENARIOS, SETTINGS, LossyProblem, run
 from .descent import Descent
@@ -53,7 +54,7 @@ class LossyRun:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the requested scenarios; return 0 only if all outcomes are as expected."""
-    console = Console(width=None if sys.stdout.isatty() else 110)
+    console = create_console(width=None if sys.stdout.isatty() else 110)
     return run_command(lambda: _run(argv, console))
 
 
@@ -63,7 +64,8 @@ def show(rows: Sequence[LossyRun], console: Console) -> None:
         caption="EF21 with Top-k (10%); 20 clients, half of them sampled per round. "
         "Error floor: the smallest gradient norm in the second half of the run. "
         "Check: the protocol must converge, and commit on send must stall once its "
-        "state diverges."
+        "state diverges.",
+        padding=0,  # to fit 80 columns
     )
     for title in ("Problem", "Step size", "Faults", "Commit rule"):
         table.add_column(title)

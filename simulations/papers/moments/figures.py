@@ -9,6 +9,7 @@ from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 
 from .measuring import FamilyRow
 from .methods import METHODS
+from .sampling import MomentsSettings
 
 _PANELS = {
     "first": "First moment m",
@@ -17,7 +18,9 @@ _PANELS = {
 }
 
 
-def write_figure(path: Path, rows: Sequence[FamilyRow]) -> None:
+def write_figure(
+    path: Path, rows: Sequence[FamilyRow], settings: MomentsSettings
+) -> None:
     """Plot the errors against the compression ratio, one curve per family."""
     by_family = {name: [row for row in rows if row.method == name] for name in METHODS}
     panels = [
@@ -34,4 +37,8 @@ def write_figure(path: Path, rows: Sequence[FamilyRow]) -> None:
         )
         for key, title in _PANELS.items()
     ]
-    draw_panels(path, panels, num_columns=len(panels))
+    task = (
+        f"{settings.dataset}, {settings.model}, {settings.num_steps} steps of AdamW, "
+        f"seed {settings.seed}"
+    )
+    draw_panels(path, panels, num_columns=len(panels), task=task)

@@ -15,6 +15,7 @@ from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
 
 from ...common.command import run_command
+from ...common.console import create_console
 from ...settings.options import add_flags
 from .claims import judge
 from .figures import write_figure
@@ -25,7 +26,7 @@ from .sampling import NUM_TURNS, MomentsSettings, TextTraining
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the comparison, and return the exit code."""
-    console = Console(width=None if sys.stdout.isatty() else 110)
+    console = create_console(width=None if sys.stdout.isatty() else 110)
     return run_command(lambda: _run(argv, console))
 
 
@@ -51,13 +52,13 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
     )
     console.print(_table(rows))
     for claim in judge(rows, exchanges(hosts)):
-        console.print(f"\n{claim.text}: {claim.verdict.value}.", highlight=False)
+        console.print(f"\n{claim.text}: {claim.verdict.value}.")
         for part in claim.parts:
-            console.print(f"  {part}", highlight=False)
+            console.print(f"  {part}")
     picture = parse_path(found.picture)
     if picture is not None:
-        write_figure(picture, rows)
-        console.print(f"\nPlot: {picture}", highlight=False)
+        write_figure(picture, rows, settings)
+        console.print(f"\nPlot: {picture}")
 
 
 def _table(rows: Sequence[FamilyRow]) -> Table:
@@ -66,7 +67,8 @@ def _table(rows: Sequence[FamilyRow]) -> Table:
         "run. m and v are AdamW's first and second moments. Step error is that of "
         "AdamW's step when v is compressed directly, or when sqrt(v) is compressed "
         "and clamped from below. Size and CPU time are for encoding and decoding m "
-        "and v once."
+        "and v once.",
+        padding=0,  # to fit 80 columns
     )
     table.add_column("Method")
     for title in (

@@ -81,5 +81,5 @@ MOMENTS = Study(
         Claim(text, "", partial(_judge, number)) for number, text in enumerate(CLAIMS)
     ],
     settings=_settings,
-    draw=lambda measured, path: write_figure(path, _rows(measured)),
+    draw=lambda measured, path: write_figure(path, _rows(measured), MomentsSettings()),
 )

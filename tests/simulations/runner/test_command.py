@@ -170,6 +170,7 @@ def test_run_from_another_folder_writes_its_results(
         "model.pt",
         "partition.json",
         "partition.png",
+        "plot.pdf",
         "plot.png",
         "request.json",
         "rounds.jsonl",

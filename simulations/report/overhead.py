@@ -1,0 +1,35 @@
+"""The compression ratio that a deployment would see on the network."""
+
+from __future__ import annotations
+
+import math
+from typing import get_args
+
+from fl_lowrank.flower.coalescing import estimate_plain_overhead
+from fl_lowrank.strategies.ledger import Direction
+
+from .summary import FLOAT32_BYTES, Summary
+
+
+def estimate_network_ratio(summary: Summary) -> float:
+    """Return the total ratio with Flower's overhead on both sides; 0 if unknown.
+
+    The result files have the run's own network traffic. Plain Flower's follows from the
+    arrays' shapes and the uncompressed bytes, so no uncompressed run is needed.
+    """
+    shapes = summary.config.get("arrays", {})
+    sizes = {name: FLOAT32_BYTES * math.prod(shape) for name, shape in shapes.items()}
+    model_bytes = sum(sizes.values())
+    sent = summary.total("bytes_up_socket") + summary.total("bytes_down_socket")
+    down = summary.total("bytes_down_dense") - summary.total("bytes_down_dense_moments")
+    if not model_bytes or not sent or not down:
+        return 0.0
+    num_requests = down / model_bytes  # each has one model, and gets one reply
+    plain = 0.0
+    for direction in get_args(Direction):
+        # Each message has a record of config values or metrics, and a model adds one.
+        per_message = estimate_plain_overhead({}, 1, direction)
+        per_model = estimate_plain_overhead(sizes, 2, direction) - per_message
+        dense = summary.total(f"bytes_{direction}_dense")
+        plain += dense + num_requests * per_message + dense / model_bytes * per_model
+    return plain / sent

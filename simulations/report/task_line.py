@@ -1,0 +1,79 @@
+"""The line that names a figure's task: dataset, model, clients, partition and seeds."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fl_lowrank.compare.figure_text import describe_seeds
+from fl_lowrank.compare.phrases import format_count
+
+from .summary import Summary
+
+#: The settings on which each partition depends.
+_PARTITION_SETTINGS = {
+    "iid": ("size-skew",),
+    "dirichlet": ("alpha", "size-skew"),
+    "pathological": ("classes-per-client", "size-skew"),
+    "dirichlet-by-class": ("alpha",),
+    "shards": ("classes-per-client",),
+}
+
+
+def describe_task(
+    settings: Mapping[str, Any], num_clients: int, seeds: Sequence[int]
+) -> str:
+    """Describe the task of a run config."""
+    return _join_parts([_list_parts(settings, num_clients, seeds)])
+
+
+def describe_rows(summaries: Sequence[Summary]) -> str:
+    """Describe the task of a report's rows, with all values in which they differ.
+
+    What the result files do not record is omitted.
+    """
+    rows = []
+    for summary in summaries:
+        settings, num_clients = summary.settings, summary.num_clients
+        if summary.graph:  # decentralised training assigns the samples at random
+            settings = {key: settings.get(key, "") for key in ("dataset", "model")}
+            settings = {**settings, "partition": "iid"}
+            num_clients = summary.graph["num_agents"]
+        rows.append(_list_parts(settings, num_clients, summary.seeds))
+    return _join_parts(rows)
+
+
+def _list_parts(
+    settings: Mapping[str, Any], num_clients: int, seeds: Sequence[int]
+) -> list[str]:
+    return [
+        _remove_folders(settings.get("dataset", "")),
+        _remove_folders(settings.get("model", "")),
+        format_count(num_clients, "client") if num_clients else "",
+        _describe_partition(settings),
+        describe_seeds(seeds) if seeds else "",
+    ]
+
+
+def _join_parts(rows: Sequence[Sequence[str]]) -> str:
+    columns = zip(*rows, strict=True)
+    parts = (" / ".join(dict.fromkeys(filter(None, values))) for values in columns)
+    return ", ".join(filter(None, parts))
+
+
+def _remove_folders(source: str) -> str:
+    """Keep private paths out of a figure; the run may be from another system."""
+    return re.split(r"[/\\]", source)[-1]
+
+
+def _describe_partition(settings: Mapping[str, Any]) -> str:
+    if "partition" not in settings:
+        return ""
+    name = settings["partition"]
+    values = ", ".join(
+        f"{key.replace('-', ' ')} {settings[key]:g}"
+        for key in _PARTITION_SETTINGS.get(name, ())
+        if key in settings
+    )
+    return f"{name} partition ({values})" if values else f"{name} partition"

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from .dataset import Dataset
-from .load import DATASETS, TEXTS, hash_dataset, load_dataset, load_unconverted
+from .load import (
+    DATASETS,
+    TEXTS,
+    hash_dataset,
+    load_dataset,
+    load_unconverted,
+    prepare_datasets,
+)
 from .partition import LOCAL, NATURAL, PARTITIONS, Partitioning, partition_dataset
 from .statistics import partition_statistics
 
@@ -20,4 +27,5 @@ __all__ = [
     "load_unconverted",
     "partition_dataset",
     "partition_statistics",
+    "prepare_datasets",
 ]

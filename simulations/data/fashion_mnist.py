@@ -11,8 +11,9 @@ Y. LeCun, C. Cortes, C. Burges, "The MNIST Database of Handwritten Digits", 1998
 from __future__ import annotations
 
 import math
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -21,12 +22,22 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..errors import SimulationError
-from .dataset import DATA_VARIABLE, Dataset, Preparation, data_folder
-from .download import cache_folder, download
-from .reading import checked_labels, find_files, read_unpacked
+from .dataset import Dataset, Preparation
+from .download import RemoteFile
+from .locating import DatasetFiles, Layout
+from .reading import checked_labels, read_unpacked
 
 _IDX_UINT8 = 0x08
 _SIDE = 28
+_FILES = (
+    *("train-images-idx3-ubyte", "train-labels-idx1-ubyte"),
+    *("t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"),
+)
+#: The datasets by their first training labels, since their file names are equal.
+_FIRST_LABELS: dict[tuple[int, ...], str] = {
+    (9, 0, 0, 3, 0, 2, 7, 2): "Fashion-MNIST",
+    (5, 0, 4, 1, 9, 2, 1, 3): "MNIST",
+}
 
 
 @dataclass(frozen=True)
@@ -56,49 +67,60 @@ def load_mnist() -> Dataset:
 
 
 def _load(variant: _Variant) -> Dataset:
-    """Read a dataset from the data folder, or download it if none is set."""
-    subfolder, torchvision_class = variant.name.lower(), variant.name.replace("-", "")
-    if named := data_folder():
-        return _read_dataset(variant, named / subfolder)
-    folder = cache_folder() / torchvision_class / "raw"
-    with suppress(SimulationError):  # the download is missing or incomplete
-        return _read_dataset(variant, folder)
-    download(torchvision_class, f"the four idx .gz files in {subfolder}/")
-    return _read_dataset(variant, folder)
+    torchvision_class = variant.name.replace("-", "")
+    layout: Layout[Dataset] = Layout(
+        [(f"{name}.gz", name) for name in _FILES],
+        partial(_read_dataset, variant),
+        accepts_at_top=lambda paths: _identify_dataset(paths) in (variant.name, None),
+    )
+    return DatasetFiles(
+        variant.name,
+        variant.name.lower(),
+        [layout],
+        partial(_list_remote_files, torchvision_class),
+        torchvision_folder=f"{torchvision_class}/raw",
+    ).read()
 
 
-def _read_dataset(variant: _Variant, folder: Path) -> Dataset:
+def _identify_dataset(paths: Sequence[Path]) -> str | None:
+    _, train_labels, _, _ = paths
+    return _FIRST_LABELS.get(tuple(_read_idx(train_labels).ravel()[:8].tolist()))
+
+
+def _list_remote_files(torchvision_class: str) -> list[RemoteFile]:
+    from torchvision import datasets  # slow to import
+
+    published = getattr(datasets, torchvision_class)
+    checksums = dict(published.resources)
+    return [
+        RemoteFile([mirror + name for mirror in published.mirrors], checksums[name])
+        for name in (f"{stem}.gz" for stem in _FILES)
+    ]
+
+
+def _read_dataset(variant: _Variant, paths: Sequence[Path]) -> Dataset:
+    train_images, train_labels, test_images, test_labels = paths
     return Dataset(
-        *_read(variant, folder, "train"),
-        *_read(variant, folder, "t10k"),
+        *_read_split(variant, train_images, train_labels),
+        *_read_split(variant, test_images, test_labels),
         num_classes=10,
         class_names=variant.class_names,
         preparation=Preparation(False, 255, (variant.mean,), (variant.deviation,)),
     )
 
 
-def _read(variant: _Variant, folder: Path, split: str) -> tuple[Tensor, Tensor]:
-    path = _find(variant, folder, f"{split}-images-idx3-ubyte")
+def _read_split(
+    variant: _Variant, path: Path, label_path: Path
+) -> tuple[Tensor, Tensor]:
     images = _read_idx(path)
     if images.shape[1:] != (_SIDE, _SIDE):
         raise SimulationError(
             f"{path} has shape {images.shape}: expected images of {_SIDE} x {_SIDE}."
         )
-    path = _find(variant, folder, f"{split}-labels-idx1-ubyte")
-    labels = checked_labels(path, _read_idx(path), len(images), num_classes=10)
+    labels = checked_labels(
+        label_path, _read_idx(label_path), len(images), num_classes=10
+    )
     return _standardized(images, variant), torch.from_numpy(labels)
-
-
-def _find(variant: _Variant, folder: Path, name: str) -> Path:
-    """Return the path of the gzipped file, or else of the uncompressed one."""
-    found = find_files(folder, [f"{name}.gz", name])
-    if not found:
-        raise SimulationError(
-            f"{variant.name} not found: {folder} has no {name}.gz; put the four idx "
-            f".gz files there, set {DATA_VARIABLE} to a folder that contains "
-            f"{variant.name.lower()}/, or unset it to download the dataset."
-        )
-    return found[0]
 
 
 def _read_idx(path: Path) -> NDArray[np.uint8]:

@@ -9,6 +9,7 @@ C.-C. Chang, C.-J. Lin, "LIBSVM: a library for support vector machines", ACM TIS
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -16,7 +17,9 @@ import torch
 from numpy.typing import NDArray
 
 from ..errors import SimulationError
-from .dataset import DATA_VARIABLE, SPLIT_SEED, Dataset, data_folder
+from .dataset import SPLIT_SEED, Dataset
+from .download import RemoteFile
+from .locating import DatasetFiles, Layout
 from .reading import find_files, read_lines
 from .svmlight import Samples, read_samples
 
@@ -24,6 +27,14 @@ logger = logging.getLogger("flwr")
 
 _TEST_SHARE = 0.2
 _MIN_ROWS = 5  # so that the test set has at least one row
+_ADDRESS = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
+_MD5 = {
+    "mushrooms": "2a52251de564d72e772b25211a84f5f8",
+    "a9a": "fb3596510d780aaf76a06dc721d49662",
+    "w8a": "05cdbfad8de0af3887c0e6f42fddc32b",
+}
+#: For files without a confirmed checksum: the number of rows, and of entries per row.
+_COUNTS = {"phishing": (11_055, 30)}
 
 
 def load_libsvm(name: str, *, num_features: int, frequent: tuple[int, ...]) -> Dataset:
@@ -33,7 +44,46 @@ def load_libsvm(name: str, *, num_features: int, frequent: tuple[int, ...]) -> D
     many samples while the preceding column is set in few. They reveal whether a
     re-exported file numbers its columns from 0.
     """
-    samples = read_samples(_find(name))
+    names = [f"{name}.txt.gz", f"{name}.txt", name]
+
+    def read(paths: Sequence[Path]) -> Dataset:
+        (path,) = paths
+        _check_equal_content(find_files(path.parent, names))
+        return _build_dataset(read_samples(path), num_features, frequent)
+
+    def check(path: Path) -> None:
+        samples = read_samples(path)
+        _check_complete(samples, *_COUNTS[name])
+        _build_dataset(samples, num_features, frequent)  # checks labels and columns
+
+    md5 = _MD5.get(name)
+    remote = RemoteFile([_ADDRESS + name], md5, check if md5 is None else None)
+    layout = Layout([names], read)
+    return DatasetFiles(
+        f"dataset {name!r}", "libsvm", [layout], lambda: [remote]
+    ).read()
+
+
+def _check_complete(samples: Samples, num_rows: int, num_entries: int) -> None:
+    """Check that a download has all rows, and `num_entries` entries in each."""
+    if len(samples.rows) != num_rows:
+        raise SimulationError(
+            f"expected {num_rows:,} rows, found {len(samples.rows):,}."
+        )
+    counts = np.bincount(samples.sample, minlength=num_rows)
+    for i in np.flatnonzero(counts != num_entries):
+        raise SimulationError(
+            f"expected {num_entries} entries in row {samples.rows[i]}, found "
+            f"{counts[i]}."
+        )
+    # The counts do not change if the file is cut within its last number.
+    if read_lines(samples.path)[-1]:
+        raise SimulationError("expected a line break after the last row, found none.")
+
+
+def _build_dataset(
+    samples: Samples, num_features: int, frequent: tuple[int, ...]
+) -> Dataset:
     if len(samples.rows) < _MIN_ROWS:
         raise SimulationError(
             f"{samples.path} has {len(samples.rows)} rows: expected {_MIN_ROWS} or "
@@ -94,24 +144,11 @@ def _classes(samples: Samples) -> NDArray[np.int64]:
     return classes.astype(np.int64)
 
 
-def _find(name: str) -> Path:
-    folder = data_folder()
-    names = [f"{name}.txt.gz", f"{name}.txt", name]
-    found = [] if folder is None else find_files(folder / "libsvm", names)
-    if not found:
-        reason_missing = f"{DATA_VARIABLE} is not set"
-        if folder is not None:
-            reason_missing = f"looked for {folder / 'libsvm' / names[0]}"
-        raise SimulationError(
-            f"dataset {name!r} not found ({reason_missing}): set {DATA_VARIABLE} to a "
-            f"folder that contains the LIBSVM file as libsvm/{name}.txt or "
-            f"libsvm/{name}.txt.gz."
-        )
+def _check_equal_content(found: Sequence[Path]) -> None:
     if len(found) > 1 and len({_content(path) for path in found}) > 1:
         raise SimulationError(
             f"{' and '.join(map(str, found))} differ: remove all but the one to use."
         )
-    return found[0]
 
 
 def _content(path: Path) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from ..errors import choose
 from ..settings.sources import is_source
@@ -61,6 +61,16 @@ def load_dataset(name: str, train_samples: int = 0) -> Dataset:
         data.owners,
         whole.describe(CONVERTED),
     )
+
+
+def prepare_datasets(names: Iterable[str]) -> None:
+    """Find or download built-in datasets and check them, so that no later run fails.
+
+    The samples are not kept, because a run may need only a few of them.
+    """
+    for name in dict.fromkeys(names):
+        if not is_source(name):
+            choose(DATASETS, name, "dataset")()
 
 
 def load_unconverted(

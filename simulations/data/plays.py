@@ -14,6 +14,7 @@ al., "LEAF: A Benchmark for Federated Settings", 2018, arXiv 1812.01097.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -21,9 +22,11 @@ import torch
 from torch import Tensor
 
 from ..errors import SimulationError
-from .dataset import DATA_VARIABLE, Dataset, data_folder
+from .dataset import Dataset
 from .dialogues import dialogues
-from .reading import find_files, read_lines
+from .download import RemoteFile
+from .locating import Content, DatasetFiles, Layout
+from .reading import read_lines
 
 #: Number of characters per sample.
 _LENGTH = 64
@@ -31,33 +34,30 @@ _LENGTH = 64
 _TRAIN_SHARE = 0.9
 #: The blank lines between two speeches.
 _BETWEEN = re.compile(r"\n(?:[^\S\n]*\n)+")
-_FOLDER, _FILES = "tinyshakespeare", ("input.txt", "input.txt.gz")
+_ADDRESS = (
+    "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/"
+    "input.txt"
+)
+_MD5 = "6fb458f1232090904fb40fe944165e91"
 
 
 def text_dataset() -> str:
-    """Return ``shakespeare`` if the data folder has it, otherwise ``dialogues``."""
-    return "shakespeare" if _file() else "dialogues"
+    """Return ``shakespeare`` if the data folder has it, otherwise ``dialogues``.
+
+    The cache does not count, so that a download never changes the default of a run.
+    """
+    files = _describe_files(_read_text)
+    return "shakespeare" if files.is_in_data_folder() else "dialogues"
 
 
 def load_shakespeare() -> Dataset:
-    """Load tiny Shakespeare from the data folder."""
-    return plays(read_shakespeare(), str(_file()))
+    """Load Tiny Shakespeare."""
+    return _describe_files(lambda path: plays(_read_text(path), str(path))).read()
 
 
 def read_shakespeare() -> str:
-    """Return the text of tiny Shakespeare."""
-    path = _file()
-    if path is None:
-        folder = data_folder()
-        reason = f"{DATA_VARIABLE} is not set"
-        if folder is not None:
-            reason = f"looked for {folder / _FOLDER / _FILES[0]}"
-        raise SimulationError(
-            f"Tiny Shakespeare not found ({reason}): set {DATA_VARIABLE} to a folder "
-            f"that contains {_FOLDER}/{_FILES[0]}, or choose the embedded dataset "
-            "'dialogues'."
-        )
-    return "\n".join(read_lines(path))
+    """Return the text of Tiny Shakespeare."""
+    return _describe_files(_read_text).read()
 
 
 def load_dialogues() -> Dataset:
@@ -102,10 +102,23 @@ def plays(text: str, source: str = "the text") -> Dataset:
     )
 
 
-def _file() -> Path | None:
-    folder = data_folder()
-    files = [] if folder is None else find_files(folder / _FOLDER, _FILES)
-    return files[0] if files else None
+def _describe_files(read: Callable[[Path], Content]) -> DatasetFiles[Content]:
+    layout: Layout[Content] = Layout(
+        [("input.txt", "input.txt.gz")],
+        lambda paths: read(paths[0]),
+        accepts_at_top=lambda _: False,  # any text may have that name
+    )
+    return DatasetFiles(
+        "Tiny Shakespeare",
+        "tinyshakespeare",
+        [layout],
+        lambda: [RemoteFile([_ADDRESS], _MD5)],
+        advice="The embedded dataset 'dialogues' needs no file.",
+    )
+
+
+def _read_text(path: Path) -> str:
+    return "\n".join(read_lines(path))
 
 
 def _windows(text: str, codes: dict[str, int]) -> tuple[Tensor, Tensor]:

@@ -15,6 +15,7 @@ from rich.console import Console
 
 from ..common.command import run_command
 from ..common.console import create_console
+from ..data import prepare_datasets
 from ..errors import SimulationError
 from ..report.main import write_report
 from ..runner.gpus import use_usable_gpus
@@ -38,6 +39,7 @@ def _run(arguments: DecentralisedArguments, console: Console) -> None:
         asked, root, _with_defaults, arguments.compared, resume=arguments.resume
     )
     console.print(_plan(arguments), soft_wrap=True)
+    prepare_datasets(run.dataset for run in runs)
     start = time.monotonic()
     devices = {run.device for run in runs} - {"cpu"}
     # A name such as cuda:1 must keep its meaning, so then no GPU is hidden.

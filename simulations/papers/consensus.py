@@ -13,7 +13,7 @@ from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 
 from ..storage.results import RunFolder
 from .measured import Figures, Measured
-from .study import Claim, Finding, Judge, Settings, Study, or_shorter
+from .study import Claim, Finding, Judge, Setting, Settings, Study, or_shorter
 from .training import reset_if_incomplete
 from .verdict import Verdict
 
@@ -84,7 +84,9 @@ def _train(dataset: str, changes: Mapping[str, Any], folder: Path) -> Figures:
 
 
 def _settings(full: bool) -> Settings:
-    found = {topology: partial(_measure_graph, topology) for topology in _CYCLES}
+    found = {
+        topology: Setting(partial(_measure_graph, topology)) for topology in _CYCLES
+    }
     for dataset in ("cifar10", "cifar100") if full else ():
         for name in _AGENTS:
             found |= _with_baseline(dataset, name, _FULL)
@@ -93,12 +95,14 @@ def _settings(full: bool) -> Settings:
 
 def _with_baseline(
     dataset: str, name: str, changes: Mapping[str, Any]
-) -> dict[str, partial[Figures]]:
+) -> dict[str, Setting]:
     """Return a decentralised run and its baseline, which has the same total batch."""
     agents, batch = _AGENTS[name]
     single = {"topology": "complete:1", "batch_size": batch}
     return {
-        f"{dataset}: {called}": partial(_train, dataset, {**own, **changes})
+        f"{dataset}: {called}": Setting(
+            partial(_train, dataset, {**own, **changes}), dataset
+        )
         for called, own in ((name, agents), (str(batch), single))
     }
 

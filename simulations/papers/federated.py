@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,7 @@ from fl_lowrank.defaults import AUTO
 
 from .measured import Measured, Sample
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
-from .training import RUNS, plot_runs, train, train_shorter
+from .training import RUNS, plan_training, plot_runs, train, train_shorter
 from .verdict import Verdict
 
 _ROUNDS = 150
@@ -91,7 +90,9 @@ _COALESCED = 0.01  # Flower's overhead in MB per exchange of one coalesced array
 
 def _settings(full: bool) -> Settings:
     return {
-        f"{name}: {method}": partial(train, task.num_clients, task.settings(method))
+        f"{name}: {method}": plan_training(
+            train, task.num_clients, task.settings(method)
+        )
         for name, task in _TASKS.items()
         if full or not task.long
         for method in _METHODS
@@ -101,7 +102,7 @@ def _settings(full: bool) -> Settings:
 def _shorter() -> Settings:
     clients = _SHORTER.num_clients
     return {
-        f"{_RESNET}, shorter: {method}": partial(
+        f"{_RESNET}, shorter: {method}": plan_training(
             train_shorter, clients, _SHORTER.settings(method)
         )
         for method in _METHODS

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from .measured import Figures, Measured, Sample
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
-from .training import RUNS, plot_runs, train, train_shorter
+from .training import RUNS, plan_training, plot_runs, train, train_shorter
 from .verdict import Verdict
 
 _ROUNDED_FACTORS = "powersgd(rank=10) >> natural()"
@@ -104,12 +103,14 @@ def _settings(full: bool) -> Settings:
 def _runs(task: str, how: Callable[..., Figures]) -> Settings:
     common = {**_COMMON, **_TASKS[task].changes}
     found = {
-        f"{task}: {_BASELINE}": partial(how, _NUM_CLIENTS, common | {"uplink": "none"})
+        f"{task}: {_BASELINE}": plan_training(
+            how, _NUM_CLIENTS, common | {"uplink": "none"}
+        )
     }
     for feedback, families in _TASKS[task].methods.items():
         for uplink in sum(families, ()):
             changes = common | {"uplink": uplink, "feedback": feedback}
-            found[_setting(task, feedback, uplink)] = partial(
+            found[_setting(task, feedback, uplink)] = plan_training(
                 how, _NUM_CLIENTS, changes
             )
     return found

@@ -14,6 +14,7 @@ from fl_lowrank.parsing import command as typed
 
 from ..common.command import run_command
 from ..common.console import create_console
+from ..data import prepare_datasets
 from ..errors import SimulationError
 from ..runner.gpus import use_usable_gpus
 from ..storage.results import folder_name
@@ -64,16 +65,18 @@ def published_table(name: str) -> str:
 
 def _measure(name: str, settings: Settings, out: Path, console: Console) -> None:
     study, measured = STUDIES[name], Measured(results_file(out, name))
-    left = {key: action for key, action in settings.items() if key not in measured}
+    left = {key: setting for key, setting in settings.items() if key not in measured}
     if len(left) < len(settings):
         known = len(settings) - len(left)
         console.print(
             f"{known} of {len(settings)} settings are already measured in {out}."
         )
+    prepare_datasets(x.dataset for x in left.values() if x.dataset is not None)
     torch.set_num_threads(1)  # the tensors are small
-    for number, (key, action) in enumerate(left.items(), 1):
+    for number, (key, setting) in enumerate(left.items(), 1):
         console.print(f"{number} of {len(left)}: {key}")
-        measured.add(key, partial(action, out / RUNS / name / folder_name(key)))
+        folder = out / RUNS / name / folder_name(key)
+        measured.add(key, partial(setting.measure, folder))
     console.print(terminal_table(name, study, measured))
     study.draw(measured, out / f"{name}.png")
     console.print(f"Results: {results_file(out, name)}; plot: {out / name}.png")

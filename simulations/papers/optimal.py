@@ -19,7 +19,7 @@ from .convex.descent import DescentMethod
 from .convex.tasks import Task, breast_cancer, diabetes
 from .convex.tuning import compare, curve, rounds_to
 from .measured import Figures, Measured, Sample
-from .study import Claim, Finding, Judge, Study
+from .study import Claim, Finding, Judge, Setting, Settings, Study
 from .verdict import Verdict
 
 _SEEDS = range(3)
@@ -124,16 +124,18 @@ def _measure_directions(folder: Path) -> Figures:
     return {"bits": found}
 
 
-def _settings(full: bool) -> Mapping[str, Callable[[Path], Figures]]:
+def _settings(full: bool) -> Settings:
     del full  # the default already has the paper's size
     return {
         **{
-            f"sizes: {uplink}": partial(_measure_sizes, uplink)
+            f"sizes: {uplink}": Setting(partial(_measure_sizes, uplink))
             for uplink in (_DITHERING, _UNBIASED)
         },
-        "directions": _measure_directions,
+        "directions": Setting(_measure_directions),
         **{
-            _descent(task, step, uplink): partial(_measure_descent, task, step, uplink)
+            _descent(task, step, uplink): Setting(
+                partial(_measure_descent, task, step, uplink)
+            )
             for task in _TASKS
             for step in _STEPS
             for uplink in _COUNTED

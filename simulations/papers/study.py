@@ -33,12 +33,28 @@ class Finding:
     cut: str = ""
 
 
+@dataclass(frozen=True)
+class Setting:
+    """One measurement.
+
+    Attributes
+    ----------
+    measure : Callable[[Path], Figures]
+        Takes a folder for its files, and returns the results.
+    dataset : str or None
+        The built-in dataset that `measure` loads, if any.
+    """
+
+    measure: Callable[[Path], Figures]
+    dataset: str | None = None
+
+
 #: Formats the result for a claim and judges it; raises `NotMeasured` if the result is
 #: missing.
 Judge: TypeAlias = Callable[[Measured], Finding]
-#: Measuring functions, by setting name; each takes a folder for its files. The names
-#: are the keys of the stored results, so they must not change.
-Settings: TypeAlias = Mapping[str, Callable[[Path], Figures]]
+#: Settings by name. The names are the keys of the stored results, so they must not
+#: change.
+Settings: TypeAlias = Mapping[str, Setting]
 
 
 @dataclass(frozen=True)

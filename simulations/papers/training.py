@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from logging import ERROR
 from pathlib import Path
 from typing import Any
@@ -15,12 +16,20 @@ from ..report.figures import write_figure
 from ..report.summary import read_summaries
 from ..storage.results import RunFolder, folder_name
 from .measured import Figures
+from .study import Setting
 
 #: Subfolder of the results folder that holds the files of the runs.
 RUNS = "runs"
 _NUM_SEEDS = 3
 #: The papers compress only the uplink, unless a study overrides this.
 _UNCOMPRESSED_DOWNLINK = {"downlink": "identity()"}
+
+
+def plan_training(
+    how: Callable[..., Figures], num_clients: int, changes: Mapping[str, Any]
+) -> Setting:
+    """Return the setting that calls `how`, which is `train` or `train_shorter`."""
+    return Setting(partial(how, num_clients, changes), changes["dataset"])
 
 
 def train(

@@ -2,9 +2,7 @@ from __future__ import annotations
 
 import gzip
 import os
-import pickle
-import sys
-import types
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -77,15 +75,8 @@ def test_missing_files_say_where_to_put_them(
     with pytest.raises(SimulationError) as caught:
         load_dataset(name)
     assert DATA_VARIABLE in str(caught.value)
-    assert str(tmp_path) in str(caught.value)
-
-
-def test_libsvm_without_the_data_variable_raises(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delenv(DATA_VARIABLE, raising=False)
-    with pytest.raises(SimulationError, match=f"{DATA_VARIABLE} is not set"):
-        load_dataset("a9a")
+    assert re.search(rf"save http\S+ as {re.escape(str(tmp_path))}", str(caught.value))
+    assert "webp" not in str(caught.value).lower()
 
 
 def test_libsvm_file_is_parsed_and_split(
@@ -310,21 +301,6 @@ def test_invalid_idx_files_are_named_in_the_error(
             load_dataset("fashion-mnist")
 
 
-@pytest.mark.slow
-def test_failed_download_names_the_variable(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delenv(DATA_VARIABLE, raising=False)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-
-    def refuse(*args: object, **options: object) -> None:
-        raise ConnectionError("no route")
-
-    monkeypatch.setattr("torchvision.datasets.FashionMNIST", refuse)
-    with pytest.raises(SimulationError, match=f"Error: no route.*{DATA_VARIABLE}"):
-        load_dataset("fashion-mnist")
-
-
 def _write_cifar(folder: Path, rows: int = 2, columns: int = 3) -> np.ndarray:
     """Write single-color images; return their colors, training set first."""
     folder.mkdir(parents=True)
@@ -398,74 +374,16 @@ def test_corrupted_cifar_files_are_rejected(
         load_dataset("cifar100")
 
 
-@pytest.fixture
-def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return an empty download folder; each download fails, and names its reason."""
-
-    def refuse(*args: object, **options: object) -> None:
-        raise RuntimeError("Tried a mirror, got:\nno route")
-
-    names = dict.fromkeys(["FashionMNIST", "CIFAR10", "CIFAR100"], refuse)
-    offline = types.SimpleNamespace(datasets=types.SimpleNamespace(**names))
-    monkeypatch.setitem(sys.modules, "torchvision", offline)
-    monkeypatch.delenv(DATA_VARIABLE, raising=False)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    (tmp_path / "fl-lowrank").mkdir()
-    return tmp_path / "fl-lowrank"
-
-
-def test_cached_fashion_mnist_is_downloaded_again_only_if_cut_short(
-    cache: Path,
+@pytest.mark.parametrize(("num_classes", "other"), [(10, 100), (100, 10)])
+def test_atlases_at_the_top_are_not_taken_for_the_other_cifar(
+    num_classes: int, other: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = cache / "FashionMNIST" / "raw"
-    folder.parent.mkdir()
-    _write_fashion(folder)
-    assert len(DATASETS["fashion-mnist"]().train_y) == 12
-    path = folder / "t10k-images-idx3-ubyte.gz"
-    path.write_bytes(path.read_bytes()[:-30])
-    with pytest.raises(SimulationError, match="Tried a mirror, got: no route"):
-        DATASETS["fashion-mnist"]()
-
-
-@pytest.mark.parametrize("name", ["cifar10", "cifar100"])
-def test_cached_cifar_is_read_as_torchvision_reads_it(name: str, cache: Path) -> None:
-    files, key = ["cifar-100-python/train", "cifar-100-python/test"], "fine_labels"
-    if name == "cifar10":
-        batches = [*(f"data_batch_{i}" for i in range(1, 6)), "test_batch"]
-        files, key = [f"cifar-10-batches-py/{batch}" for batch in batches], "labels"
-    images = np.zeros((2, 3, 32, 32), dtype=np.uint8)
-    images[1, 2, 5, 7] = 255
-    for i, file in enumerate(files):
-        content = pickle.dumps({"data": images.reshape(2, -1), key: [i, 9]}, 4)
-        (cache / file).parent.mkdir(exist_ok=True)
-        (cache / file).write_bytes(content)
-    data = DATASETS[name]()
-    assert data.train_y[::2].tolist() == list(range(len(files) - 1))
-    assert (data.test_x > 0).nonzero().tolist() == [[1, 2, 5, 7]]
-    for damaged in content[:-30], b"", pickle.dumps(Path("not an array")):
-        (cache / files[-1]).write_bytes(damaged)
-        with pytest.raises(SimulationError, match="could not be downloaded"):
-            DATASETS[name]()
-
-
-def test_cifar_is_downloaded_without_the_variable(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.delenv(DATA_VARIABLE, raising=False)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-
-    class Downloaded:
-        def __init__(self, root: str, *, train: bool, download: bool) -> None:
-            assert root == str(tmp_path / "fl-lowrank")
-            assert download
-            self.data = np.full((4 if train else 2, 32, 32, 3), 255, dtype=np.uint8)
-            self.targets = [7] * len(self.data)
-
-    monkeypatch.setattr("torchvision.datasets.CIFAR100", Downloaded)
-    data = load_dataset("cifar100")
-    assert data.train_x.shape == (4, 3, 32, 32)
-    assert data.test_y.tolist() == [7, 7]
-    assert data.num_classes == 100
+    _write_cifar(tmp_path / "data")
+    np.save(tmp_path / "data" / "test_labels.npy", np.full(6, num_classes - 1))
+    monkeypatch.setenv(DATA_VARIABLE, str(tmp_path / "data"))
+    assert load_dataset(f"cifar{num_classes}").test_y.tolist() == [num_classes - 1] * 6
+    with pytest.raises(SimulationError, match=f"CIFAR-{other} not found"):
+        load_dataset(f"cifar{other}")
 
 
 @needs_data

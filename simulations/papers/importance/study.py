@@ -15,8 +15,8 @@ from ..convex.quadratics import Problem
 from ..convex.tasks import libsvm
 from ..convex.tuning import MethodOf, bytes_to, compare, curve
 from ..measured import Figures, Measured, Sample
-from ..study import Claim, Finding, Judge, Settings, Study, or_shorter
-from ..training import train, train_shorter
+from ..study import Claim, Finding, Judge, Setting, Settings, Study, or_shorter
+from ..training import plan_training, train, train_shorter
 from ..verdict import Verdict
 from .weights import by_curvature, solved
 
@@ -203,7 +203,9 @@ def _network(
     called: str, how: Callable[..., Figures], num_clients: int, common: Any
 ) -> Settings:
     return {
-        f"{called}: {uplink}": partial(how, num_clients, {**common, "uplink": uplink})
+        f"{called}: {uplink}": plan_training(
+            how, num_clients, {**common, "uplink": uplink}
+        )
         for uplink in [_TOPK, _RANDK, *map(_with_defaults, _OPERATORS)]
     }
 
@@ -229,13 +231,15 @@ def _as_accurate(called: str) -> Judge:
 
 def _settings(full: bool) -> Settings:
     slides = {
-        _slides(uplink + rounding, n): partial(_measure_slides, uplink + rounding, n)
+        _slides(uplink + rounding, n): Setting(
+            partial(_measure_slides, uplink + rounding, n), "mushrooms"
+        )
         for n in _CLIENTS
         for uplink in _ALL
         for rounding in ("", _ROUNDED)
     }
     at_equal_bytes = {
-        f"{data}: {method_name}": partial(_measure_bytes, data, method)
+        f"{data}: {method_name}": Setting(partial(_measure_bytes, data, method), data)
         for data in _SETS
         for method_name, method in _METHODS.items()
     }

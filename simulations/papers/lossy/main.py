@@ -96,7 +96,7 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
         action="append",
         type=command.one_of(SETTINGS),
         choices=list(SETTINGS),
-        help="run only this problem (may be repeated); mushrooms needs the data folder",
+        help="run only this problem (may be repeated); mushrooms downloads its data",
     )
     names = parser.parse_args(command.normalize_flags(argv)).problem or list(SETTINGS)
     torch.set_num_threads(1)

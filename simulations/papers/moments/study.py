@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
 
 from ..measured import Figures, Measured
-from ..study import Claim, Finding, Study
+from ..study import Claim, Finding, Setting, Settings, Study
 from .claims import CLAIMS, judge
 from .figures import write_figure
 from .measuring import COMPRESSIONS, FamilyRow, HostExchange, exchanges, measure
@@ -66,9 +65,9 @@ def _judge(number: int, measured: Measured) -> Finding:
     return Finding(figure, claim.verdict, "\n".join(map(str, claim.parts)))
 
 
-def _settings(full: bool) -> Mapping[str, Callable[[Path], Figures]]:
+def _settings(full: bool) -> Settings:
     del full
-    return {_TRAINING: _measure}
+    return {_TRAINING: Setting(_measure, MomentsSettings().dataset)}
 
 
 MOMENTS = Study(

@@ -262,10 +262,6 @@ def test_signals_stop_everything(tmp_path: Path, number: int, code: int) -> None
 def test_missing_data_is_reported_before_flower_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def offline(*args: object, **options: object) -> None:
-        raise ConnectionError
-
-    monkeypatch.setattr("torchvision.datasets.FashionMNIST", offline)
     monkeypatch.setenv(DATA_VARIABLE, str(tmp_path / "none"))
     load_dataset.cache_clear()
     arguments = ["--dataset", "fashion-mnist", "--out", str(tmp_path), "--name", "a"]

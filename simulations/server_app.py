@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -34,6 +35,7 @@ from .server.rounds import RoundRecorder, StoredProgress
 from .server.server_data import hash_server_data, load_server_data, with_original_form
 from .server.strategy import build_strategy
 from .settings.sources import is_source
+from .storage.locks import lock_writing
 from .storage.results import (
     DISCARDED_WARNING,
     RunFolder,
@@ -50,7 +52,10 @@ logger = logging.getLogger("flwr")
 @app.main()
 def main(grid: Grid, context: Context) -> None:
     """Run federated training with the settings of the run config."""
-    run_federated(grid, Settings.from_run_config(context.run_config))
+    settings = Settings.from_run_config(context.run_config)
+    needs_lock = settings.out and not is_deployed()
+    with lock_writing(Path(settings.out)) if needs_lock else nullcontext():
+        run_federated(grid, settings)
 
 
 def run_federated(grid: Grid, settings: Settings) -> Result:

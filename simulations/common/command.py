@@ -82,15 +82,6 @@ def output_folder(found: argparse.Namespace, experiment: str) -> Path:
     return (parse_path(found.out) or Path()).resolve() / name
 
 
-def check_unused(folder: Path) -> None:
-    """Reject a non-empty folder, in which the results of two runs would be mixed."""
-    if folder.exists() and any(folder.iterdir()):
-        raise SimulationError(
-            f"{folder} holds another run already: choose another --name, remove the "
-            "folder, or continue that run with --resume."
-        )
-
-
 def check_overrides(
     settings: Mapping[str, Mapping[str, Any]], overrides: Iterable[str], advice: str
 ) -> None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,9 +17,14 @@ from ..common.console import create_console
 from ..data import prepare_datasets
 from ..errors import SimulationError
 from ..report.main import write_report
+from ..runner.applying import RunQueue, apply_plan
 from ..runner.gpus import use_usable_gpus
-from ..runner.parallel import process_context
-from ..runner.resuming import RequestedRun, runs_to_do
+from ..runner.outside import describe_changed_files
+from ..runner.parallel import exit_with_parent, process_context
+from ..runner.planning import check_contents, plan_runs
+from ..runner.resuming import RequestedRun, read_existing_runs
+from ..storage.locks import check_unclaimed, lock_planning
+from ..storage.results import get_last_round, is_decentralised
 from .arguments import OWN, DecentralisedArguments, read_arguments
 from .driver import run_named
 from .experiments import EXPERIMENTS
@@ -33,27 +37,36 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(arguments: DecentralisedArguments, console: Console) -> None:
-    root = arguments.root
-    asked = [(run, _asked(run)) for run in arguments.runs.values()]
-    runs = runs_to_do(
-        asked, root, _with_defaults, arguments.compared, resume=arguments.resume
-    )
-    console.print(_plan(arguments), soft_wrap=True)
-    prepare_datasets(run.dataset for run in runs)
+    root, runs = arguments.root, list(arguments.runs.values())
+    announce = partial(console.print, soft_wrap=True)
+    requested = [_request_run(run) for run in runs]
+    folders = {run.folder for run in requested}
     start = time.monotonic()
-    devices = {run.device for run in runs} - {"cpu"}
-    # A name such as cuda:1 must keep its meaning, so then no GPU is hidden.
-    may_hide = devices in ({"auto"}, {"cuda"})
-    with use_usable_gpus(*devices) if may_hide else nullcontext():
-        failures = _run_all(runs, arguments.num_jobs)
-    if len(failures) < len(runs) or not failures:
-        write_report(root, console)
+    with ExitStack() as stack:
+        with lock_planning(root):
+            claims = check_unclaimed(root, folders)
+            check_contents(root, folders, resume=arguments.resume)
+            existing = {**read_existing_runs(root, _with_defaults), **claims}
+            plan = plan_runs(requested, root, existing, arguments.compared)
+            queue = stack.enter_context(apply_plan(plan, runs, root, announce))
+        announce(_describe_runs(arguments))
+        prepare_datasets(run.dataset for run in queue.runs.values())
+        devices = {run.device for run in queue.runs.values()} - {"cpu"}
+        # A name such as cuda:1 must keep its meaning, so then no GPU is hidden.
+        if devices in ({"auto"}, {"cuda"}):
+            stack.enter_context(use_usable_gpus(*devices))
+        failures = _run_all(queue, arguments.num_jobs)
+    if len(failures) < len(queue.runs) or not failures:
+        with lock_planning(root):
+            write_report(root, console)
+        for line in describe_changed_files(root):
+            announce(line)
         console.print(f"Finished in {time.monotonic() - start:.0f} s. Results: {root}")
     if failures:
         raise SimulationError("\n".join(failures))
 
 
-def _plan(arguments: DecentralisedArguments) -> str:
+def _describe_runs(arguments: DecentralisedArguments) -> str:
     """Describe the runs that will be executed, and how to select others."""
     if arguments.experiment != OWN:
         names = ", ".join(arguments.runs)
@@ -65,31 +78,39 @@ def _plan(arguments: DecentralisedArguments) -> str:
     )
 
 
-def _run_all(runs: Sequence[DecentralisedSettings], num_jobs: int) -> list[str]:
+def _run_all(queue: RunQueue[DecentralisedSettings], num_jobs: int) -> list[str]:
     """Execute all runs, and return the error messages of those that failed."""
     failures = []
     with ExitStack() as stack:
-        if num_jobs == 1 or len(runs) == 1:
-            tasks: list[Callable[[], object]] = [partial(run_named, r) for r in runs]
+        if num_jobs == 1 or len(queue.runs) == 1:
+            tasks: Iterable[Callable[[], object]] = (
+                partial(run_named, r) for r in queue
+            )
         else:
             context = process_context(run_named.__module__)
             pool = stack.enter_context(
-                ProcessPoolExecutor(num_jobs, mp_context=context)
+                ProcessPoolExecutor(num_jobs, context, initializer=exit_with_parent)
             )
-            tasks = [pool.submit(run_named, settings).result for settings in runs]
-        for task in tasks:
+            tasks = [pool.submit(run_named, settings).result for settings in queue]
+        for folder, task in zip(queue.runs, tasks, strict=True):
             try:
                 task()
             except SimulationError as error:
                 failures.append(str(error))
+            queue.finish(folder)
     return failures
 
 
-def _asked(run: DecentralisedSettings) -> RequestedRun:
-    last = {"round": run.epochs, "step": run.max_steps or math.inf}
-    return RequestedRun(Path(run.out), run.to_run_config(), last)
+def _request_run(run: DecentralisedSettings) -> RequestedRun:
+    settings = run.to_run_config()
+    return RequestedRun(Path(run.out), settings, get_last_round(settings))
 
 
 def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:
     """Add the defaults of settings that an older run did not have."""
+    if not is_decentralised(run_config):
+        raise SimulationError(
+            "the folder holds a run with a server, which this command cannot resume: "
+            "omit the word decentralised, or choose another --name."
+        )
     return {**DecentralisedSettings().to_run_config(), **run_config}

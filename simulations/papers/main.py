@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -54,8 +55,23 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
         settings = dict(study.settings(found.full))
         if found.short:
             settings |= study.short
-        with use_usable_gpus("auto"):
-            _measure(found.paper, settings, Path(found.out), console)
+        out = Path(found.out)
+        with _claim_results(found.paper, out), use_usable_gpus("auto"):
+            _measure(found.paper, settings, out, console)
+
+
+@contextmanager
+def _claim_results(name: str, out: Path) -> Iterator[None]:
+    """Refuse a second command on one paper, which would overwrite the results."""
+    # Flower takes seconds to import, and listing the claims does not need it.
+    from ..storage.locks import check_unclaimed, claim_runs, lock_planning
+
+    path = results_file(out, name)
+    with ExitStack() as stack:
+        with lock_planning(out):
+            check_unclaimed(out, [path])
+            stack.enter_context(claim_runs(out, {path: {}}))
+        yield
 
 
 def published_table(name: str) -> str:

@@ -38,6 +38,7 @@ from .summary import (
 )
 from .tables import ResultTable, format_megabytes
 from .tradeoff import write_tradeoff
+from .unlike_runs import describe_unlike_runs
 
 _LEVEL = 0.9
 _LEVEL_STEP = 0.05
@@ -68,6 +69,8 @@ def write_report(
                 "with one kind only."
             )
         console.print(graph_table(summaries))
+        for note in describe_unlike_runs(summaries):
+            console.print(Text(note))
         with _skip_locked_file(console):
             write_csv(root / "summary.csv", list_graph_rows(summaries))
         with _skip_locked_file(console):

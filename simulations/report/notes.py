@@ -14,6 +14,7 @@ from ..storage.results import (
     stored_settings,
 )
 from .summary import Summary
+from .unlike_runs import describe_unlike_runs, format_groups
 
 #: Settings that define the task. Runs that differ in one are not comparable.
 _TASK = ("dataset", "model", "train-samples", "partition")
@@ -46,6 +47,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
             yield from _differences(key, known)
     for summary in summaries:
         yield from _changes(summary)
+    yield from describe_unlike_runs(summaries)
     devices = {s.name: " and ".join(s.devices) for s in summaries if s.devices}
     if len(set(devices.values())) == 1:
         yield f"Clients trained on: {next(iter(devices.values()))}."
@@ -119,14 +121,8 @@ def _lost_updates(summary: Summary) -> Iterator[str]:
 
 
 def _differences(what: str, values: Mapping[str, str]) -> Iterator[str]:
-    names: dict[str, list[str]] = {}
-    for name, value in values.items():
-        names.setdefault(value, []).append(name)
-    if len(names) > 1:
-        descriptions = (
-            f"{value} ({', '.join(group)})" for value, group in names.items()
-        )
-        yield f"The rows differ in {what}: {'; '.join(descriptions)}."
+    if groups := format_groups(values):
+        yield f"The rows differ in {what}: {groups}."
 
 
 def _changes(summary: Summary) -> Iterator[str]:

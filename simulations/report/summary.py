@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from fl_lowrank.defaults import AUTO
 
 from ..data import TEXTS
-from ..storage.results import Round, RunFolder, read_names, uplink_label
+from ..storage.results import Round, RunFolder, find_run_files, read_names, uplink_label
 
 _ALONE = "."  # the folder holds a single run, which is named after its uplink
 #: The reported accuracy is the mean of up to this many final evaluations.
@@ -56,6 +56,8 @@ class Summary:
         Number of test samples of each class; empty if it was not recorded.
     label_counts : Sequence of Sequence of int
         The samples by client and class with the lowest seed; empty if unknown.
+    file_versions : Sequence of Mapping
+        For each run, the hashes of the user's files, by file and first round.
     """
 
     name: str
@@ -67,6 +69,7 @@ class Summary:
     seeds: tuple[int, ...] = ()
     test_class_counts: tuple[int, ...] = ()
     label_counts: Sequence[Sequence[int]] = ()
+    file_versions: Sequence[Mapping[str, Mapping[float, str]]] = ()
 
     @property
     def settings(self) -> Mapping[str, Any]:
@@ -299,7 +302,7 @@ def read_summaries(root: Path) -> Sequence[Summary]:
     order = list(names)
     groups: dict[str, list[RunFolder]] = {}
     ranks: dict[str, tuple[int, int]] = {}
-    for path in sorted(root.rglob("rounds.jsonl"), key=lambda path: path.parts):
+    for path in find_run_files(root, "rounds.jsonl"):
         folder = RunFolder(path.parent)
         evaluations = [e for e in folder.read_rounds() if "accuracy" in e]
         has_graph = any("accuracy_of_mean" in entry for entry in evaluations)
@@ -346,4 +349,5 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
         () if None in seeds else seeds,
         tuple(partition.get("test_class_counts", ())),
         (lowest.read("partition.json") or {}).get("label_counts", ()),
+        file_versions=[folder.read_file_versions() for folder in folders],
     )

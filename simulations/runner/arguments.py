@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import chdir
 from dataclasses import dataclass, replace
 from logging import CRITICAL
@@ -24,6 +24,7 @@ from ..data import LOCAL, NATURAL, load_unconverted
 from ..data.partition import count_usable_owners
 from ..errors import SimulationError, choose
 from ..experiments import EXPERIMENTS, Experiment, Run
+from ..experiments.experiment import ADAM_CHOICES
 from ..experiments.labels import complete_labels, split_label
 from ..server.strategy import build_strategy
 from ..settings.sources import (
@@ -39,10 +40,14 @@ from .exporting import Export
 from .flags import build_parser, match_experiment, read_num_clients, read_settings
 from .gpus import Placement, check_share, place_clients
 from .local import count_cores
+from .outside import check_checkpoint, describe_places
 from .request import Request, join_lists
+from .resuming import with_stored_rates
 
 #: The flags that a resume takes from the stored request, unless they are given again.
 _STORED_FLAGS = ("engine", "num_jobs", "num_gpus_per_client", "ray_address")
+#: A stored request may differ from its runs in these settings, and must still resume.
+_CHECKED_IF_GIVEN = frozenset({"num-rounds", "evict"})
 _MAX_SEEDS = 1000
 
 
@@ -51,6 +56,8 @@ class Arguments:
     """The requested runs, the keys in which they differ, and each device's GPUs.
 
     `all_runs` also has the runs that only earlier commands on the folder have named.
+    The `unchecked` settings are not compared with existing runs. `words` are the
+    arguments of the command.
     """
 
     runs: list[Run]
@@ -63,28 +70,55 @@ class Arguments:
     resume: bool
     request: Request
     all_runs: list[Run]
+    unchecked: frozenset[str]
+    words: Sequence[str]
     note: str = ""  # printed below the report
 
 
 def read_arguments(argv: Sequence[str] | None = None) -> Arguments | Export:
     """Read the command line, which asks for runs or, with --write-app, for an app."""
-    parser, words = build_parser(), command.normalize_flags(argv)
+    return _read_command(command.normalize_flags(argv), {}, print)
+
+
+def reread_arguments(arguments: Arguments) -> Arguments:
+    """Read the folder's request again, which another command may have extended."""
+    if not arguments.resume:
+        return arguments
+    current = _read_command(arguments.words, arguments.placements, lambda _: None)
+    assert isinstance(current, Arguments)  # --write-app refuses --resume
+    return current
+
+
+def _read_command(
+    words: Sequence[str],
+    placements: Mapping[str, Placement],
+    announce: Callable[[str], None],
+) -> Arguments | Export:
+    """Combine a command with the stored request; known `placements` are reused."""
+    parser = build_parser()
     defaults = {flag: parser.get_default(flag) for flag in _STORED_FLAGS}
     found = parser.parse_args(words)
     root = output_folder(found, match_experiment(found.experiment))
     stored = Request.read(root) if found.resume else None
+    names_cluster = bool(found.ray_address)
     if stored is not None:
-        parser.set_defaults(experiment=stored.experiment, **stored.flags)
+        known = {flag: x for flag, x in stored.flags.items() if flag in _STORED_FLAGS}
+        parser.set_defaults(experiment=stored.experiment, **known)
         found = parser.parse_args(words)
     name = match_experiment(found.experiment)
     if stored is None or stored.experiment != name:
         stored = Request(name, os.getcwd())
     elif not os.path.isdir(stored.start_folder):
         stored = replace(stored, start_folder=os.getcwd())
+    for line in describe_places(stored, "" if names_cluster else found.ray_address):
+        announce(line)
     flags = {k: x for k in defaults if (x := getattr(found, k)) != defaults[k]}
     request, given = _extend_request(replace(stored, flags=flags), found)
+    if "checkpoint" not in given:
+        for line in check_checkpoint(stored, root, words):
+            announce(line)
     with share_start_folder(request.start_folder):
-        return _list_runs(request, given, found, root)
+        return _list_runs(request, given, found, root, words, placements)
 
 
 def _extend_request(
@@ -143,7 +177,12 @@ def _build_experiment(request: Request) -> tuple[Experiment, dict[str, Any]]:
 
 
 def _list_runs(
-    request: Request, given: dict[str, list[Any]], found: argparse.Namespace, root: Path
+    request: Request,
+    given: dict[str, list[Any]],
+    found: argparse.Namespace,
+    root: Path,
+    words: Sequence[str],
+    placements: Mapping[str, Placement],
 ) -> Arguments | Export:
     experiment, overrides = _build_experiment(request)
     if found.resume:
@@ -151,6 +190,9 @@ def _list_runs(
         experiment, overrides = apply_earlier_defaults(experiment, overrides, configs)
     with chdir(request.start_folder):
         all_runs = experiment.runs(overrides, request.num_clients)
+    if found.resume:
+        rates = sorted(experiment.compared & (ADAM_CHOICES.keys() - given.keys()))
+        all_runs = list(with_stored_rates(all_runs, root, rates))
     if request.num_clients is None:
         all_runs = _with_client_per_owner(all_runs)
     labels = complete_labels(all_runs)
@@ -183,11 +225,18 @@ def _list_runs(
         root=root,
         engine=found.engine,
         num_jobs=min(found.num_jobs, count_cores()),
-        placements={d: place_clients(d, share, found.ray_address) for d in devices},
+        placements={
+            d: placements.get(d) or place_clients(d, share, found.ray_address)
+            for d in devices
+        },
         ray_address=found.ray_address,
         resume=found.resume,
         request=replace(request, num_runs=len(all_runs)),
         all_runs=all_runs,
+        unchecked=_CHECKED_IF_GIVEN.difference(given)
+        if request.num_runs
+        else frozenset(),
+        words=words,
         note=experiment.select_note(runs),
     )
 

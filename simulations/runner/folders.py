@@ -1,10 +1,9 @@
-"""Give the runs their folders, and prepare those for a start or a resume."""
+"""Give the runs of ``fl-lowrank simulate`` their folders, and plan the command."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,88 +11,157 @@ from ..config import Settings, default_run_config
 from ..errors import SimulationError
 from ..experiments import Run
 from ..server.server_data import hash_server_data
+from ..storage.locks import Claims, check_unclaimed
 from ..storage.results import (
     CHECKPOINT_FILE,
     DATA_HASH,
-    read_configs,
+    RunFolder,
+    is_decentralised,
     write_names,
 )
 from .arguments import Arguments
+from .planning import Action, PlannedRun, check_contents, plan_runs
 from .resuming import (
     NUM_CLIENTS,
     RequestedRun,
     describe_resume,
-    incomplete,
-    move_single_run,
+    read_existing_runs,
     with_stored_form,
 )
 
 
-def list_pending_runs(arguments: Arguments, *, alone: bool) -> list[Run]:
-    """Return the runs whose folders lack their last round, and change no file."""
-    return [
-        run
-        for run in _assign_folders(arguments.runs, arguments, alone=alone)
-        if not _request_run(run, with_hash=False).is_complete()
-    ]
+@dataclass(frozen=True)
+class FolderPlan:
+    """All that a command will do to its folder.
+
+    Attributes
+    ----------
+    runs : list of Run
+        The requested runs, with their folders and checkpoints.
+    steps : list of PlannedRun
+        The plan for each of these runs.
+    single_run_target : Path, optional
+        The folder to which a single run moves, because it joins a comparison.
+    notes : list of str
+        The lines that describe the plan.
+    """
+
+    runs: list[Run]
+    steps: list[PlannedRun]
+    single_run_target: Path | None
+    notes: list[str]
+
+
+def list_pending_runs(arguments: Arguments) -> list[Run]:
+    """Return the runs whose folders lack their last round."""
+    runs = _assign_folders(arguments.runs, arguments)
+    return [run for run in runs if not _request_run(run, arguments).is_complete()]
+
+
+def check_folder(arguments: Arguments) -> Claims:
+    """Refuse a folder that the command cannot use; return other commands' runs."""
+    root = arguments.root
+    folders = {root / run.name for run in arguments.runs}
+    claims = check_unclaimed(root, {root} if _is_alone(arguments) else folders)
+    check_contents(root, folders, resume=arguments.resume)
+    return claims
+
+
+def plan_folder(arguments: Arguments) -> FolderPlan:
+    """Plan a command under the planning lock, or refuse it; change no file."""
+    root, claims = arguments.root, check_folder(arguments)
+    existing = read_existing_runs(root, _with_defaults)
+    target = _place_single_run(arguments, existing)
+    if target is not None:
+        existing[target] = existing.pop(root)
+    runs = _assign_folders(arguments.runs, arguments, target)
+    requested = [_request_run(run, arguments, target) for run in runs]
+    steps = plan_runs(requested, root, {**existing, **claims}, arguments.compared)
+    return FolderPlan(runs, steps, target, list(_describe_plan(runs, steps, root)))
+
+
+def arrange_folder(plan: FolderPlan, arguments: Arguments) -> None:
+    """Store the request and the rows' labels, and move a single run to its row."""
+    root, runs = arguments.root, arguments.all_runs
+    arguments.request.write(root)
+    if not _is_alone(arguments):
+        write_names(root, {Path(run.name).parent.name: run.setting for run in runs})
+    if plan.single_run_target is not None:
+        RunFolder(root).move_to(plan.single_run_target)
+
+
+def _is_alone(arguments: Arguments) -> bool:
+    """Return whether there is only one run, which writes directly into the folder."""
+    has_rows = any(arguments.root.glob("*/seed-*/config.json"))
+    return len(arguments.all_runs) == 1 and not has_rows
+
+
+def _place_single_run(arguments: Arguments, existing: Claims) -> Path | None:
+    """Return the folder that an existing single run has in the requested comparison."""
+    if arguments.root not in existing or _is_alone(arguments):
+        return None
+    for run in _assign_folders(arguments.all_runs, arguments):
+        requested = _request_run(run, arguments)
+        changes = set(requested.list_changes(existing[arguments.root]))
+        if changes <= {"num-rounds"} and requested.folder not in existing:
+            return requested.folder
+    return None
 
 
 def _assign_folders(
-    runs: Sequence[Run], arguments: Arguments, *, alone: bool
+    runs: Sequence[Run], arguments: Arguments, single_run_target: Path | None = None
 ) -> list[Run]:
     """Give each run its folder; a run that began as a single run has a checkpoint."""
-    root, assigned = arguments.root, []
+    root, alone, assigned = arguments.root, _is_alone(arguments), []
     for run in runs:
         folder = root if alone else root / run.name
-        settings = dataclasses.replace(run.settings, out=str(folder))
-        checkpoint = folder / CHECKPOINT_FILE
-        is_saved = alone or checkpoint.exists()
+        settings = replace(run.settings, out=str(folder))
+        places = [folder, root] if folder == single_run_target else [folder]
+        is_saved = alone or any((x / CHECKPOINT_FILE).exists() for x in places)
         if is_saved and not settings.checkpoint and not settings.decentralised:
-            settings = dataclasses.replace(settings, checkpoint=str(checkpoint))
+            settings = replace(settings, checkpoint=str(folder / CHECKPOINT_FILE))
         if arguments.resume:
             settings = with_stored_form(settings, root)
-        assigned.append(dataclasses.replace(run, settings=settings))
+        assigned.append(replace(run, settings=settings))
     return assigned
 
 
-def prepare_folder(
-    arguments: Arguments, announce: Callable[[str], None], *, alone: bool
-) -> list[Run]:
-    """Check the folder's runs, store the request, and return the runs to execute."""
-    root, all_runs = arguments.root, arguments.all_runs
-    request = partial(_request_run, with_hash=arguments.resume)
-    if not alone and (root / "config.json").exists():
-        rows = _assign_folders(all_runs, arguments, alone=False)
-        move_single_run([request(run) for run in rows], root, _with_defaults)
-    begun = read_configs(root)
-    runs = _assign_folders(arguments.runs, arguments, alone=alone)
-    asked = [(run, request(run)) for run in runs]
-    left = incomplete(asked, root, _with_defaults, arguments.compared)
-    for run in left:
-        folder = Path(run.settings.out)
-        folder.mkdir(parents=True, exist_ok=True)
-        if folder in begun and not run.settings.decentralised:
-            for line in describe_resume(run, "The run" if alone else run.name):
-                announce(line)
-    arguments.request.write(root)
-    if not alone:
-        write_names(root, {Path(run.name).parent.name: run.setting for run in all_runs})
-    if left and not alone:
-        num_settings = len({run.setting for run in left})
-        announce(f"Runs to execute: {len(left)} (settings: {num_settings}).")
-    return left
-
-
-def _request_run(run: Run, *, with_hash: bool) -> RequestedRun:
+def _request_run(
+    run: Run, arguments: Arguments, single_run_target: Path | None = None
+) -> RequestedRun:
+    folder = Path(run.settings.out)
     settings = run.settings.to_run_config() | {NUM_CLIENTS: run.num_clients}
-    if with_hash:
+    for key in arguments.unchecked:
+        del settings[key]
+    if arguments.resume:
         settings[DATA_HASH] = hash_server_data(run.settings)
-    last = {"round": run.settings.num_rounds}
-    return RequestedRun(Path(run.settings.out), settings, last)
+    origin = arguments.root if folder == single_run_target else None
+    return RequestedRun(folder, settings, {"round": run.settings.num_rounds}, origin)
+
+
+def _describe_plan(
+    runs: Sequence[Run], steps: Sequence[PlannedRun], root: Path
+) -> Iterator[str]:
+    rows = []
+    for run, step in zip(runs, steps, strict=True):
+        if step.action is Action.KEEP:
+            continue
+        if step.run.folder == root:
+            yield from describe_resume(step.run, "The run")
+        else:
+            yield from describe_resume(step.run, run.name)
+            rows.append(run.setting)
+    if rows:
+        yield f"Runs to execute: {len(rows)} (settings: {len(set(rows))})."
 
 
 def _with_defaults(run_config: Mapping[str, Any]) -> dict[str, Any]:
     """Read a stored run config, and fill in keys that its release did not have."""
+    if is_decentralised(run_config):
+        raise SimulationError(
+            "the folder holds a decentralised run, which this command cannot resume: "
+            "use fl-lowrank simulate decentralised, or choose another --name."
+        )
     known = {**default_run_config(), **run_config}
     try:
         return Settings.from_run_config(known).to_run_config()

@@ -16,9 +16,10 @@ from ..config import Settings
 from ..errors import SimulationError
 from ..experiments import Run
 from ..storage.results import LOG_NAME, RunFolder
+from .applying import RunQueue
 from .failures import raise_recorded_error
 from .gpus import Placement
-from .parallel import process_context
+from .parallel import exit_with_parent, process_context
 from .progress import OnRound, RunMonitor
 
 _POLL_SECONDS = 0.2
@@ -42,7 +43,7 @@ def list_slots(num_jobs: int, placement: Placement) -> list[str | None]:
 
 
 def run_in_parallel(
-    runs: Sequence[tuple[Run, Path, OnRound]], slots: Sequence[str | None]
+    queue: RunQueue[Run], on_round: Mapping[Path, OnRound], slots: Sequence[str | None]
 ) -> None:
     """Execute runs over the loopback grid, each in a separate process.
 
@@ -52,18 +53,20 @@ def run_in_parallel(
     context = process_context(
         "fl_lowrank.simulations.client_app", "fl_lowrank.simulations.server_app"
     )
-    waiting, free = list(runs), list(slots)
+    waiting, free = iter(queue), list(slots)
     working: list[_Job] = []
     try:
-        while waiting or working:
-            while waiting and free:
-                (run, folder, on_round), gpu = waiting.pop(0), free.pop(0)
+        while True:
+            while free and (run := next(waiting, None)) is not None:
+                folder, gpu = Path(run.settings.out), free.pop(0)
                 process = context.Process(
                     target=run_in_process, args=(run, folder, gpu, dict(os.environ))
                 )
                 process.start()
-                monitor = RunMonitor(folder, on_round)
+                monitor = RunMonitor(folder, on_round[folder])
                 working.append(_Job(process, monitor, gpu, time.monotonic()))
+            if not working:
+                return
             time.sleep(_POLL_SECONDS)
             for job in list(working):
                 ended = not job.process.is_alive()
@@ -74,10 +77,13 @@ def run_in_parallel(
                     RunFolder(folder).add_wall_seconds(time.monotonic() - job.begin)
                     working.remove(job)
                     free.append(job.gpu)
+                    queue.finish(folder)
     finally:
         for job in working:
             job.process.kill()
             job.process.join()
+        for job in working:
+            RunFolder(job.monitor.folder).add_wall_seconds(time.monotonic() - job.begin)
 
 
 def run_in_process(
@@ -87,6 +93,7 @@ def run_in_process(
     environment: Mapping[str, str] | None = None,
 ) -> None:
     """Execute one run over the loopback grid, with its output sent to its log."""
+    exit_with_parent()
     if environment is not None:  # the fork server may stem from an earlier command
         os.environ.clear()
         os.environ.update(environment)

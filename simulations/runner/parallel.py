@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import tempfile
+import threading
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # not on every platform
@@ -26,3 +27,15 @@ def process_context(*modules: str) -> ForkServerContext | SpawnContext:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(list(modules))
     return context
+
+
+def exit_with_parent() -> None:
+    """End this worker if its command is killed, whose locks then no longer hold."""
+    parent = multiprocessing.parent_process()
+
+    def watch() -> None:
+        if parent is not None:
+            parent.join()
+            os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()

@@ -54,8 +54,8 @@ class Request:
             return None if stored is None else cls(**stored)
         except (TypeError, ValueError) as error:
             raise SimulationError(
-                f"{root / _FILE} cannot be read ({error}); delete that file, and "
-                "repeat the flags with which the run began."
+                f"{root / _FILE} cannot be read ({error}); choose another --name, or "
+                "delete that file and repeat the flags with which the run began."
             ) from error
 
     def write(self, root: Path) -> None:

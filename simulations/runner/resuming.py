@@ -1,23 +1,24 @@
-"""Resume an experiment: keep completed runs, and continue or restart the others."""
+"""Compare requested runs with those that a result folder already holds."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint
 
-from ..common.command import check_unused
-from ..config import Settings
+from ..config import SOURCE_KEYS, Settings
 from ..errors import SimulationError
 from ..experiments import Run
 from ..server.server_data import has_task
-from ..settings.sources import is_source
+from ..settings.sources import find_file, is_source
 from ..storage.results import (
+    CHECKPOINT_FILE,
     DISCARDED_WARNING,
     FORM,
     RunFolder,
@@ -27,8 +28,6 @@ from ..storage.results import (
     read_configs,
     stored_settings,
 )
-
-AnyRun = TypeVar("AnyRun")
 
 #: Key for the number of clients, which is compared but is not in the run config.
 NUM_CLIENTS = "num-clients"
@@ -47,19 +46,41 @@ class RequestedRun:
     last : Mapping[str, float]
         Values by key of rounds.jsonl. The run is complete once a round reaches any of
         them.
+    origin : Path, optional
+        The folder from which the files of a single run will move to `folder`.
     """
 
     folder: Path
     settings: Mapping[str, Any]
     last: Mapping[str, float]
+    origin: Path | None = None
+
+    @property
+    def current_folder(self) -> Path:
+        """The folder that has the run's rounds before a plan is applied."""
+        if self.origin is None or RunFolder(self.folder).read_rounds():
+            return self.folder
+        return self.origin
 
     def is_complete(self) -> bool:
         """Return whether the folder holds the run's last round."""
-        return RunFolder(self.folder).reaches(self.last)
+        return RunFolder(self.current_folder).reaches(self.last)
 
-    def has_checkpoint(self) -> bool:
-        """Return whether the run has a checkpoint to resume from."""
-        return Path(self.settings.get("checkpoint", "")).is_file()
+    def find_checkpoint(self) -> Path | None:
+        """Return the checkpoint to resume from, if the run has one."""
+        paths = [Path(self.settings.get("checkpoint", ""))]
+        if self.origin is not None:
+            paths.append(self.origin / CHECKPOINT_FILE)
+        return next((path for path in paths if path.is_file()), None)
+
+    def list_changes(self, settings: Mapping[str, Any]) -> list[str]:
+        """List the keys in which the settings of an existing run differ."""
+        moved = {
+            key: self.settings[key]
+            for key in SOURCE_KEYS
+            if _has_moved(settings.get(key, ""), self.settings.get(key, ""))
+        }
+        return changed_settings({**settings, **moved}, self.settings)
 
     def check_comparable(
         self, found: Path, settings: Mapping[str, Any], compared: Collection[str]
@@ -77,7 +98,7 @@ class RequestedRun:
             )
         free, wanted = set(), self.settings
         is_longer = wanted.get("num-rounds", 0) > settings.get("num-rounds", 0)
-        if is_longer or (found == self.folder and self.has_checkpoint()):
+        if is_longer or (found == self.folder and self.find_checkpoint()):
             free.add("num-rounds")
         if found != self.folder:
             free.add("seed")
@@ -85,7 +106,7 @@ class RequestedRun:
                 free.update(compared)
         other = [
             f"{key} ({settings[key]!r}, now {wanted[key]!r})"
-            for key in changed_settings(settings, wanted)
+            for key in self.list_changes(settings)
             if key not in free
         ]
         if other:
@@ -93,6 +114,30 @@ class RequestedRun:
                 f"{found} holds a run with a different {', '.join(other)}: choose "
                 "another --name, or pass the same settings."
             )
+
+
+def _has_moved(before: str, now: str) -> bool:
+    """Return whether a source's file is gone, and another folder has its name now."""
+    if before == now or os.path.basename(before) != os.path.basename(now):
+        return False
+    path = find_file(before)
+    return path is not None and not os.path.exists(path)
+
+
+def with_stored_rates(
+    runs: Sequence[Run], root: Path, rates: Collection[str]
+) -> Iterator[Run]:
+    """Give the runs of each existing row the `rates` with which that row began."""
+    rows = {path.parent: x["run_config"] for path, x in read_configs(root).items()}
+    for run in runs:
+        stored = rows.get((root / run.name).parent, {})
+        config, notes = run.settings.to_run_config(), list(run.notes)
+        kept = {x: stored[x] for x in rates if x in stored and stored[x] != config[x]}
+        for rate, value in kept.items():
+            notes = [note for note in notes if f" --{rate} " not in note]
+            notes.append(f"The row {run.setting} keeps its --{rate} {value:g}.")
+        settings = Settings.from_run_config(config | kept) if kept else run.settings
+        yield replace(run, settings=settings, notes=tuple(notes))
 
 
 def with_stored_form(settings: Settings, root: Path) -> Settings:
@@ -107,54 +152,7 @@ def with_stored_form(settings: Settings, root: Path) -> Settings:
     return settings
 
 
-def runs_to_do(
-    runs: Sequence[tuple[AnyRun, RequestedRun]],
-    root: Path,
-    read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
-    compared: Collection[str],
-    *,
-    resume: bool,
-) -> list[AnyRun]:
-    """Return the runs to execute: all of them, or with `resume` the incomplete ones.
-
-    Without `resume`, the folder must be empty. The other arguments are those of
-    `incomplete`.
-    """
-    if resume:
-        return incomplete(runs, root, read, compared)
-    check_unused(root)
-    return [run for run, _ in runs]
-
-
-def incomplete(
-    runs: Sequence[tuple[AnyRun, RequestedRun]],
-    root: Path,
-    read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
-    compared: Collection[str],
-) -> list[AnyRun]:
-    """Return the incomplete runs, and clear the files of those without a checkpoint.
-
-    If `root` holds an incompatible run, `SimulationError` is raised and nothing is
-    removed. `read` fills in a stored run config, which may come from a release with
-    fewer keys.
-    """
-    for path in sorted(root.rglob("config.json")):
-        settings = _settings_in(RunFolder(path.parent), read)
-        for _, asked in runs:
-            asked.check_comparable(path.parent, settings, compared)
-    left = [(run, asked) for run, asked in runs if not asked.is_complete()]
-    _check_partitions([asked for _, asked in left], root)
-    for _, asked in left:
-        folder = RunFolder(asked.folder)
-        # A run with a checkpoint resumes from it, and appends to its files.
-        if asked.has_checkpoint():
-            folder.clear_error()
-        else:
-            folder.clear()
-    return [run for run, _ in left]
-
-
-def _check_partitions(left: Sequence[RequestedRun], root: Path) -> None:
+def check_partitions(left: Sequence[RequestedRun], root: Path) -> None:
     """Refuse to mix today's pathological partition with the one before release 0.17."""
     if not any(divides_classes(x.settings) and x.folder != root for x in left):
         return
@@ -167,43 +165,39 @@ def _check_partitions(left: Sequence[RequestedRun], root: Path) -> None:
             )
 
 
-def move_single_run(
-    runs: Sequence[RequestedRun],
-    root: Path,
-    read: Callable[[Mapping[str, Any]], Mapping[str, Any]],
-) -> None:
-    """Move a single run into its folder in a comparison, if it is one of the `runs`."""
-    settings = _settings_in(RunFolder(root), read)
-    for asked in runs:
-        if set(changed_settings(settings, asked.settings)) <= {"num-rounds"}:
-            asked.check_comparable(asked.folder, settings, ())
-            _check_partitions(runs, root)
-            RunFolder(root).move_to(asked.folder)
-            return
-
-
-def describe_resume(run: Run, title: str) -> Iterator[str]:
-    """Say in which round an incomplete run continues, and warn of a new partition."""
-    checkpoint, num_done = Path(run.settings.checkpoint), 0
-    if checkpoint.is_file():
+def describe_resume(run: RequestedRun, title: str) -> Iterator[str]:
+    """Say in which round a begun run continues, and warn of a new partition."""
+    config = RunFolder(run.current_folder).read_config()
+    if config is None:
+        return
+    checkpoint, num_done = run.find_checkpoint(), 0
+    if checkpoint is not None:
         try:
             state = read_checkpoint("resume", checkpoint, "book")
         except CompressionError as error:
-            raise SimulationError(str(error)) from error
+            raise SimulationError(
+                f"{error}; to start the run again, remove that file."
+            ) from error
         num_done = state["progress"]["round"]
-    total = run.settings.num_rounds
+    total = run.last["round"]
     verb = "continues" if num_done else "starts again"
     yield f"{title} {verb} in round {min(num_done + 1, total)} of {total}."
-    if discarded_samples(RunFolder(Path(run.settings.out)).read("config.json") or {}):
+    if discarded_samples(config):
         yield f"Warning: {DISCARDED_WARNING}"
 
 
-def _settings_in(
-    folder: RunFolder, read: Callable[[Mapping[str, Any]], Mapping[str, Any]]
-) -> dict[str, Any]:
-    config = folder.read("config.json") or {}
-    found = stored_settings(config | {"run_config": read(config["run_config"])})
-    partition = folder.read("partition.json") or {}
-    if "num_clients" in partition:
-        found[NUM_CLIENTS] = partition["num_clients"]
-    return found
+def read_existing_runs(
+    root: Path, complete: Callable[[Mapping[str, Any]], Mapping[str, Any]]
+) -> dict[Path, dict[str, Any]]:
+    """Return the settings of each run below a folder, by the run's folder.
+
+    `complete` fills in a run config, which may come from a release with fewer keys.
+    """
+    runs = {}
+    for folder, config in read_configs(root).items():
+        run_config = complete(config["run_config"])
+        runs[folder] = stored_settings(config | {"run_config": run_config})
+        partition = RunFolder(folder).read("partition.json") or {}
+        if "num_clients" in partition:
+            runs[folder][NUM_CLIENTS] = partition["num_clients"]
+    return runs

@@ -7,12 +7,17 @@ settings.json maps folder names to the labels in tables.
 
 If a run was resumed from a checkpoint with different settings, config.json has two more
 entries: `since`, the first round with the current settings, and `earlier`, a list of
-the previous contents, each with its own `since`.
+the previous contents, each with its own `since`. The entry `file_hashes` lists the
+hashes of the user's files for each part of the run, again with `since`.
+
+Finished runs that were repeated are in numbered subfolders of replaced/.
 """
 
 from __future__ import annotations
 
 import json
+import math
+import os
 import platform
 import re
 from collections.abc import Mapping, Sequence
@@ -33,17 +38,22 @@ from fl_lowrank.runtime.system import retry_while_in_use
 from ..config import ADDED_KEYS
 from ..data.custom import CONVERTED
 from ..errors import SimulationError
+from .user_files import hash_user_files
 
 _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
 
 _LONGEST_NAME = 100
-_NAMES = "settings.json"
+NAMES_FILE = "settings.json"
 _ROUNDS = "rounds.jsonl"
 _TIME = "time.json"
 MODEL_FILE = "model.pt"
 CHECKPOINT_FILE = "run.ckpt"
 LOG_NAME = "log.txt"
 _FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json", MODEL_FILE)
+#: Patterns for all files of a run, in the order in which they are moved.
+RUN_FILES = (f"{CHECKPOINT_FILE}*", LOG_NAME, *reversed(_FILES))
+REPLACED_FOLDER = "replaced"
+_FILE_HASHES = "file_hashes"
 
 #: Settings that say where a run takes place; they affect results only by rounding.
 PLACE_SETTINGS = frozenset({"out", "checkpoint", "device"})
@@ -130,11 +140,36 @@ class RunFolder:
             config[TASK] = task
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
+        if hashes := hash_user_files(config["run_config"]):
+            config[_FILE_HASHES] = self._extend_hashes(hashes, first_round or 1)
         if first_round is not None:
             config |= self._settings_history(config, partition, first_round)
         self.write("config.json", config)
         self.write("partition.json", partition)
         self.clear_error()
+
+    def _extend_hashes(
+        self, hashes: dict[str, str], since: float
+    ) -> list[dict[str, Any]]:
+        """Return the parts of the run before a round, and a new part with `hashes`."""
+        stored = (self.read_config() or {}).get(_FILE_HASHES, ())
+        parts = [part for part in stored if part["since"] < since]
+        if not parts or parts[-1]["files"] != hashes:
+            parts.append({"since": since, "files": hashes})
+        return parts
+
+    def read_file_versions(self) -> dict[str, dict[float, str]]:
+        """Return the hashes of each of the user's files, by their first round.
+
+        A version that has completed no round is omitted.
+        """
+        last = max((entry["round"] for entry in self.read_rounds()), default=0)
+        versions: dict[str, dict[float, str]] = {}
+        for part in (self.read_config() or {}).get(_FILE_HASHES, ()):
+            if part["since"] <= math.ceil(last):
+                for name, digest in part["files"].items():
+                    versions.setdefault(name, {})[part["since"]] = digest
+        return versions
 
     def _settings_history(
         self, config: dict[str, Any], partition: dict[str, Any], first_round: float
@@ -147,6 +182,7 @@ class RunFolder:
         before["num_clients"] = known.get("num_clients")
         before.pop("arrays", None)  # resuming cannot change the model's shapes
         before.pop(TASK, None)
+        before.pop(_FILE_HASHES, None)
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)
         others = before["num_clients"] != partition.get("num_clients")
         changes = changed_settings(stored_settings(before), stored_settings(config))
@@ -192,16 +228,25 @@ class RunFolder:
         if self.path is None or not self.path.name.startswith("seed-"):
             return None
         root = self.path.parent.parent
-        return root if (root / _NAMES).is_file() else None
+        return root if (root / NAMES_FILE).is_file() else None
 
     def move_to(self, target: Path) -> None:
         """Move the run's files into another folder, and config.json last."""
         assert self.path is not None
         target.mkdir(parents=True, exist_ok=True)
-        checkpoint = [path.name for path in self.path.glob(f"{CHECKPOINT_FILE}*")]
-        for name in (*checkpoint, LOG_NAME, *reversed(_FILES)):
-            with suppress(FileNotFoundError):
-                (self.path / name).rename(target / name)
+        for pattern in RUN_FILES:
+            for path in sorted(self.path.glob(pattern)):
+                retry_while_in_use(partial(path.replace, target / path.name))
+
+    def has_results(self) -> bool:
+        """Return whether the folder may hold more than an unfinished attempt."""
+        assert self.path is not None
+        if (self.path / MODEL_FILE).exists():  # also after an extension has failed
+            return True
+        config = self.read_config()
+        if config is None:
+            return any((self.path / x).exists() for x in ("config.json", _ROUNDS))
+        return self.reaches(get_last_round(config["run_config"]))
 
     def _is_truncated(self) -> bool:
         """Return whether the last line is incomplete, as after a killed process."""
@@ -229,22 +274,40 @@ class RunFolder:
         """Record how long the run took; the parts of a resumed run add up."""
         self.write(_TIME, {"wall_seconds": self.read_wall_seconds() + seconds})
 
+    def restore_wall_seconds(self) -> None:
+        """Count the rounds of a killed command, which could not record its time."""
+        seconds = sum(entry.get("seconds", 0.0) for entry in self.read_rounds())
+        self.add_wall_seconds(max(seconds - self.read_wall_seconds(), 0.0))
+
     def read_wall_seconds(self) -> float:
         """Read the run's wall time, including its start; 0 if it is unknown."""
         return float((self.read(_TIME) or {}).get("wall_seconds", 0.0))
 
     def read(self, name: str) -> dict[str, Any] | None:
         """Read one of the JSON files; return None if it does not exist."""
-        if self.path is None or not (self.path / name).is_file():
+        text = self._read_text(name)
+        if text is None:
             return None
-        content: dict[str, Any] = json.loads((self.path / name).read_text("utf-8"))
+        content: dict[str, Any] = json.loads(text)
         return _upgrade_config(content) if name == "config.json" else content
+
+    def read_config(self) -> dict[str, Any] | None:
+        """Read config.json; return None if it is missing, or another program's."""
+        with suppress(ValueError):
+            match json.loads(self._read_text("config.json") or ""):
+                case {"run_config": dict()} as config:
+                    return _upgrade_config(dict(config))
+        return None
+
+    def _read_text(self, name: str) -> str | None:
+        if self.path is not None and (self.path / name).is_file():
+            with suppress(FileNotFoundError):  # another command may move the file
+                return (self.path / name).read_text("utf-8")
+        return None
 
     def read_rounds(self) -> list[Round]:
         """Read the lines of rounds.jsonl that are complete."""
-        if self.path is None or not (self.path / _ROUNDS).is_file():
-            return []
-        lines = (self.path / _ROUNDS).read_text("utf-8").splitlines(keepends=True)
+        lines = (self._read_text(_ROUNDS) or "").splitlines(keepends=True)
         return [json.loads(line) for line in lines if line.endswith("\n")]
 
     def reaches(self, last: Mapping[str, float]) -> bool:
@@ -267,10 +330,36 @@ class RunFolder:
             retry_while_in_use(partial(new.replace, self.path / name))
 
 
+def find_run_files(root: Path, name: str) -> list[Path]:
+    """Return the files with a name below a folder, except those of replaced runs."""
+    paths = []
+    for parent, folders, files in os.walk(root):
+        folder = Path(parent)
+        if folder != root and folder.name == REPLACED_FOLDER:
+            # A row may have this name too.
+            folders[:] = [x for x in folders if x.startswith("seed-")]
+        if name in files:
+            paths.append(folder / name)
+    return sorted(paths, key=lambda path: path.parts)
+
+
 def read_configs(root: Path) -> dict[Path, dict[str, Any]]:
     """Return the config.json of each run below a folder, by the run's folder."""
-    paths = sorted(root.rglob("config.json"))
-    return {p.parent: x for p in paths if (x := RunFolder(p.parent).read(p.name))}
+    paths = find_run_files(root, "config.json")
+    return {p.parent: x for p in paths if (x := RunFolder(p.parent).read_config())}
+
+
+def is_decentralised(run_config: Mapping[str, Any]) -> bool:
+    """Return whether stored settings are those of training on a graph."""
+    return "topology" in run_config
+
+
+def get_last_round(run_config: Mapping[str, Any]) -> dict[str, float]:
+    """Return the values, by key of rounds.jsonl, of which any one ends a run."""
+    if is_decentralised(run_config):
+        steps = run_config.get("max-steps") or math.inf
+        return {"round": run_config["epochs"], "step": steps}
+    return {"round": run_config.get("num-rounds", 0)}
 
 
 def _predates(config: Mapping[str, Any], minor: int) -> bool:
@@ -346,9 +435,7 @@ def folder_name(setting: str) -> str:
 
 def write_names(root: Path, names: Mapping[str, str]) -> None:
     """Add labels of an experiment's settings, by folder name, to settings.json."""
-    root.mkdir(parents=True, exist_ok=True)
-    text = json.dumps(read_names(root) | dict(names), indent=2) + "\n"
-    (root / _NAMES).write_text(text, encoding="utf-8")
+    RunFolder.named(str(root)).write(NAMES_FILE, read_names(root) | dict(names))
 
 
 def read_names(root: Path) -> dict[str, str]:
@@ -356,7 +443,7 @@ def read_names(root: Path) -> dict[str, str]:
 
     Without settings.json the result is empty, and folder names serve as labels.
     """
-    path = root / _NAMES
+    path = root / NAMES_FILE
     return dict(json.loads(path.read_text("utf-8"))) if path.is_file() else {}
 
 

@@ -15,7 +15,8 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.client_app import app as client_app
 from simulations.config import Settings, default_run_config
 from simulations.errors import SimulationError
-from simulations.runner.resuming import RequestedRun, incomplete
+from simulations.runner.planning import Action, plan_runs
+from simulations.runner.resuming import RequestedRun, read_existing_runs
 from simulations.server_app import run_federated
 from simulations.storage.results import Round, RunFolder
 
@@ -144,12 +145,15 @@ def write_run(folder: Path, num_clients: int = 3, **settings: Any) -> None:
     RunFolder(folder).append_round({"round": 2})
 
 
-def requested_run(
-    folder: Path, num_clients: int = 3, **settings: Any
-) -> tuple[Path, RequestedRun]:
+def requested_run(folder: Path, num_clients: int = 3, **settings: Any) -> RequestedRun:
     config = {"uplink": "a", "lr": 0.1, "seed": 0, "out": str(folder), "new": 1}
     config |= {**settings, "num-clients": num_clients}
-    return folder, RequestedRun(folder, config, {"round": 2})
+    return RequestedRun(folder, config, {"round": 2})
+
+
+def list_actions(runs: list[RequestedRun], root: Path) -> list[Action]:
+    existing = read_existing_runs(root, with_new_setting)
+    return [step.action for step in plan_runs(runs, root, existing, ["uplink"])]
 
 
 @pytest.mark.parametrize(
@@ -171,12 +175,7 @@ def test_resuming_rejects_incomparable_runs(
     write_run(tmp_path / "a" / "seed-0")
     before = (tmp_path / "a" / "seed-0" / "rounds.jsonl").read_bytes()
     with pytest.raises(SimulationError, match=differs):
-        incomplete(
-            [requested_run(tmp_path / name, **changes)],
-            tmp_path,
-            with_new_setting,
-            ["uplink"],
-        )
+        list_actions([requested_run(tmp_path / name, **changes)], tmp_path)
     assert (tmp_path / "a" / "seed-0" / "rounds.jsonl").read_bytes() == before
 
 
@@ -189,13 +188,12 @@ def test_comparable_runs_resume_in_a_moved_folder(tmp_path: Path) -> None:
         requested_run(root / "a" / "seed-1", seed=1),
         requested_run(root / "b" / "seed-0", uplink="b"),
     ]
-    left = incomplete(runs, root, with_new_setting, ["uplink"])
-    assert left == [root / "a" / "seed-1", root / "b" / "seed-0"]
+    assert list_actions(runs, root) == [Action.KEEP, Action.START, Action.START]
 
 
 def test_finished_run_resumes_if_more_rounds_are_requested(tmp_path: Path) -> None:
     write_run(tmp_path / "run")
-    folder, run = requested_run(tmp_path / "run")
-    assert incomplete([(folder, run)], folder, with_new_setting, []) == []
+    run = requested_run(tmp_path / "run")
+    assert list_actions([run], run.folder) == [Action.KEEP]
     longer = replace(run, last={"round": 3})
-    assert incomplete([(folder, longer)], folder, with_new_setting, []) == [folder]
+    assert list_actions([longer], run.folder) == [Action.REPLACE]

@@ -1,0 +1,298 @@
+"""A result folder loses and mixes no results, has one writer per run, and resumes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import socket
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
+from fl_lowrank.clients.storage import locked_files
+from fl_lowrank.compressors.registry import CLASSES
+from simulations.main import main as run_subcommand
+from simulations.report.summary import read_summaries
+from simulations.report.unlike_runs import describe_unlike_runs
+from simulations.runner import main
+from simulations.storage.locks import claim_runs, lock_writing
+from simulations.storage.results import RunFolder, read_configs
+from tests.support import simulation_runs
+from tests.support.result_folders import (
+    MODEL,
+    ROOT,
+    TASK,
+    Commands,
+    crash,
+    edit,
+    read_files,
+    read_notes,
+)
+
+ROWS = "--uplink sign() --uplink f16()"
+IN_USE = "another command is using"
+GRAPH = "decentralised digits --name a --resume --model logistic --max-steps 1"
+COMPRESSOR = """
+from fl_lowrank import TopK
+
+class Few(TopK):
+    name = "few"
+"""
+
+
+@pytest.fixture
+def commands(tmp_path, monkeypatch):
+    return Commands(tmp_path / "project", monkeypatch)
+
+
+def count_rounds(root=ROOT):
+    return {row.name: row.num_rounds for row in read_summaries(root)}
+
+
+def test_a_finished_run_moves_only_when_its_repetition_starts(commands):
+    commands.start(ROWS)
+    commands.before_run = crash
+    assert str(ROOT / "replaced/1/sign/seed-0") in commands.resume("--num-rounds 3", 1)
+    assert count_rounds() == {"f16()": 2}
+    commands.before_run = lambda _: None
+    commands.resume()
+    assert count_rounds() == {"sign()": 3, "f16()": 3}
+    archives = [count_rounds(path) for path in sorted(ROOT.glob("replaced/*"))]
+    assert archives == [{"sign()": 2}, {"f16()": 2}]
+
+
+def test_a_model_outlives_a_failed_extension_and_its_checkpoint(commands):
+    commands.start()
+    commands.before_round = crash
+    commands.resume("--num-rounds 3", 1)
+    assert not (ROOT / "replaced").exists()
+    (ROOT / "run.ckpt").unlink()
+    commands.resume(exit_code=1)
+    assert (ROOT / "replaced/1/model.pt").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        *((name, "mine") for name in ("model.pt", "plot.pdf", "sign/seed-0/log.txt")),
+        *(("config.json", text) for text in ("mine", "[]", '{"layers": 2}')),
+        ("request.json", "{}"),
+    ],
+)
+def test_files_of_another_program_are_refused(name, text, commands):
+    (ROOT / name).parent.mkdir(parents=True)
+    (ROOT / name).write_text(text)
+    assert name in commands.refuse(f"{TASK} {ROWS}")
+
+
+def test_files_with_other_names_do_not_block_a_folder(commands):
+    RunFolder.named(str(ROOT / "pretrained")).write("config.json", {"layers": 2})
+    commands.start()
+    assert "continues in round 3" in commands.resume("--num-rounds 3")
+
+
+def test_an_edit_names_only_the_runs_that_used_the_file(commands, request):
+    request.addfinalizer(lambda: CLASSES.pop("few"))
+    Path("few.py").write_text(COMPRESSOR)
+    commands.start("--import few.py --uplink few(k=1) --uplink sign()")
+    edit("few.py")
+    for flags in "--seeds 2", "":
+        warning = commands.resume(flags).splitlines()[-2]
+        assert warning.startswith("Warning: few.py has changed")
+        assert warning.endswith("and resume: few-k=1/seed-0")
+    assert "few.py has changed" in read_notes()
+    shutil.rmtree(ROOT / "few-k=1/seed-0")
+    assert "has changed" not in commands.resume() + read_notes()
+
+
+def test_each_part_of_a_single_run_has_the_hash_of_a_module(commands):
+    Path("edited_net.py").write_text(MODEL)
+    commands.resume(f"{TASK.replace('net.py', 'edited_net')} --num-rounds 2")
+    edit("edited_net.py")
+    assert "choose another --name" in commands.resume("--num-rounds 3")
+    assert "default with seed 0 from round 3" in read_notes()
+
+
+def test_a_run_without_hashes_gets_no_warning(commands):
+    commands.start()
+    config = read_configs(ROOT)[ROOT]
+    del config["file_hashes"]
+    RunFolder(ROOT).write("config.json", config)
+    edit()
+    assert "has changed" not in commands.resume("--num-rounds 3") + read_notes()
+
+
+def test_only_pending_and_running_runs_are_locked(commands):
+    def interfere(run):
+        if run.settings.seed == 1:
+            assert IN_USE in commands.refuse("--seed 1 --lr 0.5")
+            assert IN_USE in commands.refuse("--seed 2")
+            commands.resume("--seed 0")
+            commands.resume("--seed 7")
+
+    commands.before_run = interfere
+    commands.start("--seeds 3")
+    assert read_summaries(ROOT)[0].seeds == (0, 1, 2, 7)
+
+
+def test_settings_are_compared_with_runs_that_have_no_files_yet(commands):
+    def interfere(run):
+        assert "different lr" in commands.refuse("--seed 7 --lr 0.5")
+
+    commands.before_run = interfere
+    commands.start("--seeds 2")
+
+
+def test_a_request_that_grows_while_data_load_is_kept(commands, monkeypatch):
+    commands.start("--seeds 2")
+
+    def interfere(arguments, console):
+        if arguments.runs[0].settings.seed == 3:
+            commands.resume("--seed 2")
+        return nullcontext(0)
+
+    monkeypatch.setattr(main, "_prepare_tasks", interfere)
+    commands.resume("--seed 3")
+    assert RunFolder(ROOT).read("request.json")["settings"]["seed"] == [0, 1, 2, 3]
+
+
+def test_a_server_that_outlives_its_command_keeps_its_run(commands):
+    commands.start()
+    with lock_writing(ROOT):
+        assert IN_USE in commands.refuse("--num-rounds 3")
+
+
+def test_the_locks_of_a_killed_command_are_no_contents(commands):
+    RunFolder.named(str(ROOT)).write(".lock-1.json", {".": {}})
+    for name in "1", "planning", "writer":
+        (ROOT / f".lock-{name}").touch()
+    assert main.main(f"{TASK} --num-rounds 1 --name a".split()) == 0
+    assert not list(ROOT.glob(".lock*"))
+
+
+def test_a_file_system_without_locks_works(commands, monkeypatch):
+    def refuse(*_, **__):
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(locked_files, "lock_descriptor", refuse)
+    commands.start(ROWS)
+    assert count_rounds() == {"sign()": 2, "f16()": 2}
+
+
+@pytest.mark.parametrize(
+    ("first", "added", "rate", "values"),
+    [
+        (
+            "--strategy fedavg --strategy fedadam",
+            "--strategy fedavgm",
+            "server-lr",
+            [1, 0.1, 0.01],
+        ),
+        (
+            "--optimizer sgd --optimizer adamw --only optimizer=sgd --seeds 2",
+            "--only optimizer=adamw",
+            "lr",
+            [0.1, 0.01],
+        ),
+    ],
+)
+def test_existing_rows_keep_their_rates(first, added, rate, values, commands):
+    commands.start(first)
+    commands.resume(f"{added} --{rate} 0.01")
+    commands.before_run = crash
+    commands.resume("--num-rounds 3", 1)
+    commands.before_run = lambda _: None
+    commands.resume("--seeds 3")
+    assert [row.settings[rate] for row in read_summaries(ROOT)] == values
+    assert f"The rows differ in --{rate}" in read_notes()
+    assert f"different {rate}" in commands.refuse(f"--{rate} 0.5")
+
+
+def test_fewer_rounds_and_a_lost_checkpoint_do_not_block_a_folder(commands):
+    commands.start()
+    commands.resume("--num-rounds 1")
+    (ROOT / "run.ckpt").unlink()
+    commands.resume()
+    assert count_rounds() == {"default": 2}
+
+
+def test_a_copied_project_names_its_original_and_resumes_without_it(commands, tmp_path):
+    commands.start()
+    os.chdir(shutil.copytree(tmp_path / "project", tmp_path / "copy"))
+    assert f"are read from {tmp_path / 'project'}" in commands.resume()
+    shutil.rmtree(tmp_path / "project")
+    assert "has changed" not in commands.resume("--num-rounds 3")
+
+
+def test_a_stored_cluster_is_named_and_unknown_flags_are_ignored(commands):
+    commands.start()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        flags = {"ray_address": address, "import": ["missing.py"]}
+        folder = RunFolder(ROOT)
+        folder.write("request.json", folder.read("request.json") | {"flags": flags})
+        assert f"Using the folder's --ray-address {address}" in commands.resume()
+
+
+@pytest.mark.parametrize(
+    ("first", "suggested"),
+    [("my.ckpt", "my.ckpt"), ("runs/a/my.ckpt", "runs/b/my.ckpt")],
+)
+def test_a_copied_folder_needs_its_outside_checkpoint_again(first, suggested, commands):
+    commands.start(f"--checkpoint {first}")
+    assert ("outside the folder" in commands.resume()) == (first == suggested)
+    shutil.copytree(ROOT, "runs/b")
+    error = commands.refuse("--name b --num-rounds 3")
+    commands.resume(error.partition("fl-lowrank simulate")[2])
+    assert Path(suggested).read_text() == "3"
+
+
+def test_the_wall_time_includes_the_rounds_of_a_killed_command(commands):
+    commands.start()  # records three lines of 100 s, and no wall time
+    commands.resume("--num-rounds 3")
+    assert RunFolder(ROOT).read_wall_seconds() == 300
+
+
+def test_subcommands_refuse_folders_that_are_not_theirs(commands, capsys):
+    def refuse(flags):
+        before = read_files()
+        assert run_subcommand(flags.split()) == 1
+        assert read_files() == before
+        return capsys.readouterr().err
+
+    ROOT.mkdir(parents=True)
+    with claim_runs(ROOT, {ROOT / "single/seed-0": {}, ROOT / "optimal.json": {}}):
+        assert IN_USE in refuse(GRAPH)
+        assert IN_USE in refuse("optimal --out runs/a")
+    (ROOT / "curves.png").touch()
+    assert "would overwrite curves.png" in refuse(GRAPH)
+    shutil.rmtree(ROOT)
+    commands.start(ROWS)
+    assert "a run with a server" in refuse(GRAPH)
+
+
+def test_decentralised_rows_with_other_rates_are_named(tmp_path):
+    for row, rate in ("cycle", 0.1), ("torus", 0.2):
+        folder = RunFolder.named(str(tmp_path / row / "seed-0"))
+        folder.write("config.json", {"run_config": {"lr": rate}})
+        folder.write("partition.json", {"edges": []})
+        folder.append_round({"round": 1, "accuracy": 1, "accuracy_of_mean": 1})
+    (note,) = describe_unlike_runs(read_summaries(tmp_path))
+    assert note == "The rows differ in --lr: 0.1 (cycle); 0.2 (torus)."
+
+
+@pytest.mark.slow
+def test_a_killed_command_leaves_no_writer_and_no_lock(commands):
+    flags = f"{TASK} --name a --num-rounds 10000".split()
+    started = simulation_runs.Started(Path.cwd(), *flags, environment=None)
+    try:
+        started.wait_for(ROOT / "rounds.jsonl")
+        assert IN_USE in commands.resume(exit_code=1)
+    finally:
+        started.process.kill()
+    assert not started.wait(60).processes_left()
+    (ROOT / "run.ckpt").unlink(missing_ok=True)
+    commands.before_run = crash
+    assert "starts again" in commands.resume(exit_code=1)

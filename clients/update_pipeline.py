@@ -42,6 +42,7 @@ from fl_lowrank.plan.findings import (
 )
 from fl_lowrank.plan.guarantees import MAX_STEP_AHEAD, find_flipped, find_positive_runs
 from fl_lowrank.plan.values import all_entries_satisfy, has_zeros
+from fl_lowrank.types import Tensors
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import Reply, Request
 
@@ -229,13 +230,13 @@ def compress_update(
     begin = time.perf_counter()
     request = group.request
     with group.open_state() as slot:
-        client_state = committed = protocol.commit_or_roll_back(
-            slot.memory, request, group.layout
-        )
-        client_state, last = _recall_findings(client_state, received, request)
+        committed = protocol.commit_or_roll_back(slot.memory, request, group.layout)
+        client_state, last = _recall_findings(committed, received, request)
         if request.stateless_nmse and not committed.tensors:
             request = tighten_request(request, request.stateless_nmse)
             codec = codec.with_error_limit(request.stateless_nmse).without_shared_step()
+
+        # The update is the change that training has made.
         trained, update = compute_update(
             received,
             model,
@@ -246,50 +247,91 @@ def compress_update(
             group.first_copies,
         )
         norms = None if request.is_from_older_server else measure_norms(trained, update)
+
         if request.zero_step:  # learning rate 0: the residual is not sent or changed
-            request = replace(request, feedback=feedbacks.Plain.name)
-            client_state = replace(client_state, state={})
-        # What a limit leaves out arrives only if the client trains again. A client
-        # without a residual is new or cannot keep one, so it gets no limit.
-        has_residual = update.keys() <= client_state.tensors.keys()
-        client_state, to_send, known = add_residual(
-            client_state, request, update, trained.plans, trained.list_settled
-        )
-        if importance is not None and not request.zero_step:
-            state = importance.refresh_weights(
-                trained, client_state.state, to_send, known
-            )
-            client_state = replace(client_state, state=state)
-        draft = UpdateDraft(trained, request, client_state, to_send, known)
-        if request.max_bits and has_residual and not request.zero_step:
-            draft = encode_with_bit_limit(draft, codec)
+            draft = _encode_alone(trained, update, request, client_state, codec)
+            next_state = committed
         else:
-            encode_and_review(draft, codec)
-        findings = pack_findings(trained.planner.collect_findings())
-        client_state = replace(draft.build_state(), findings=findings)
-        reply = replace(
-            draft.reply,
-            corrections=draft.corrections,
-            nmse=draft.measure_nmse() if request.asks_nmse else None,
-            norms=norms,
-            follows_absence=request.follows_absence,
-        )
-        if request.max_bits and draft.encoded.reaches_bit_limit(request.max_bits):
-            reply = replace(reply, reaches_bit_limit=True)
+            # Add the residual, compress the sum, and keep the error as the residual.
+            has_residual = update.keys() <= client_state.tensors.keys()
+            draft = _draft_update(trained, update, request, client_state, importance)
+            draft = _encode_draft(draft, codec, has_residual=has_residual)
+            findings = pack_findings(trained.planner.collect_findings())
+            next_state = replace(draft.build_state(), findings=findings)
+
+        reply = replace(draft.reply, corrections=draft.corrections, norms=norms)
         reply = complete_reply(reply, trained, model, request)
-        # The server's rate control sets the next step from these measurements.
-        if codec.shared_compressor is not None and not request.zero_step:
-            loss = draft.encoded.measure_distortion()
-            step = loss.step / weight
-            overall = loss.overall
-            manifest = replace(
-                reply.manifest, step=step, overall=overall, nmse=loss.nmse
-            )
-            reply = replace(reply, manifest=manifest)
+        reply = _add_measurements(reply, draft, codec, weight)
         seconds = time.perf_counter() - begin
-        slot.save(committed if request.zero_step else client_state)
+        slot.save(next_state)
     warn_possibly_sent(trained.possibly_sent, group.context, request.run_id)
     return replace(reply, encode_seconds=seconds)
+
+
+def _draft_update(
+    trained: TrainingResult,
+    update: Tensors,
+    request: Request,
+    client_state: ClientState,
+    importance: ImportanceUpdater | None = None,
+) -> UpdateDraft:
+    """Add the residual to an update, and refresh the importance weights for the sum."""
+    client_state, to_send, known = add_residual(
+        client_state, request, update, trained.plans, trained.list_settled
+    )
+    if importance is not None:
+        state = importance.refresh_weights(trained, client_state.state, to_send, known)
+        client_state = replace(client_state, state=state)
+    return UpdateDraft(trained, request, client_state, to_send, known)
+
+
+def _encode_draft(
+    draft: UpdateDraft, codec: ModelCodec, *, has_residual: bool
+) -> UpdateDraft:
+    """Compress a draft, within the request's bit limit if the client has a residual.
+
+    What a limit leaves out arrives only if the client trains again. A client without a
+    residual is new or cannot keep one, so it gets no limit.
+    """
+    if draft.request.max_bits and has_residual:
+        return encode_with_bit_limit(draft, codec)
+    encode_and_review(draft, codec)
+    return draft
+
+
+def _encode_alone(
+    trained: TrainingResult,
+    update: Tensors,
+    request: Request,
+    client_state: ClientState,
+    codec: ModelCodec,
+) -> UpdateDraft:
+    """Compress an update without the residual, and without the compressors' state."""
+    request = replace(request, feedback=feedbacks.Plain.name)
+    draft = _draft_update(trained, update, request, replace(client_state, state={}))
+    return _encode_draft(draft, codec, has_residual=False)
+
+
+def _add_measurements(
+    reply: Reply, draft: UpdateDraft, codec: ModelCodec, weight: float
+) -> Reply:
+    """Add what the server's ledger and rate control need to know of an encoding."""
+    request = draft.request
+    reply = replace(
+        reply,
+        nmse=draft.measure_nmse() if request.asks_nmse else None,
+        follows_absence=request.follows_absence,
+    )
+    if request.max_bits and draft.encoded.reaches_bit_limit(request.max_bits):
+        reply = replace(reply, reaches_bit_limit=True)
+    # An update at learning rate 0 has other units, and must not set the next step.
+    if codec.shared_compressor is None or request.zero_step:
+        return reply
+    loss = draft.encoded.measure_distortion()
+    manifest = replace(
+        reply.manifest, step=loss.step / weight, overall=loss.overall, nmse=loss.nmse
+    )
+    return replace(reply, manifest=manifest)
 
 
 def complete_reply(

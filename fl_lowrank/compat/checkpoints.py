@@ -24,6 +24,7 @@ _RUN: dict[str, Any] = {
     "small_float64": False,
     "narrow": (),
     "variates": False,
+    "has_updates": None,
     "absences": (),
     "mean_absence": (),
     "sampling_seed": 0,

@@ -42,8 +42,8 @@ FROZEN_NMSE = 0.00001
 #: The largest error target in both directions while the server factors its model again,
 #: as by an SVD. The factors change signs and order, so no later message corrects them.
 REFACTORED_NMSE = 0.0002
-#: The largest error target if clients return arrays in other shapes. The server cannot
-#: subtract what it sent from such an array, so the error enters the next model.
+#: The largest error target if clients return arrays in other shapes, or encrypted. The
+#: server cannot subtract what it sent from those, so the error enters the next model.
 _RESHAPED_NMSE = 0.01
 #: That target applies above this share of the uplink, so a small array cannot cause it.
 _RESHAPED_SHARE = 0.1
@@ -71,6 +71,7 @@ class Observations:
         Whether the server factors its model again in every round.
     reshaped_share : float
         The share of the uncompressed uplink that clients returned in other shapes.
+        It is 1 while their replies have held no update of the model at all.
     ratio_factor : float
         Multiplies each ``ratio``, so that a model widened to float64 costs no more.
     """

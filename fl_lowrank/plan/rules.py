@@ -430,9 +430,11 @@ class Reason(StrEnum):
     RESHAPED_REPLIES = Rule(
         "reshaped-replies",
         Mode.COMPRESSED,
-        "is sent more precisely, since clients return arrays of other shapes, which "
-        "would carry the downlink's error into the model",
-        "return the shapes that were received, or their leading slices",
+        "is sent more precisely, since clients return other shapes or no update at "
+        "all; weights that return reshaped, encrypted or through a file store carry "
+        "the downlink's error into the model",
+        "return the weights as arrays of the received names and shapes, or as their "
+        "leading slices",
         is_expected=True,
     )
     REFACTORED = Rule(

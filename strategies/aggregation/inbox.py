@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from logging import WARNING
 from typing import TypeAlias
 
@@ -204,11 +205,11 @@ class Inbox:
         compressed = [answer for answer in answers if isinstance(answer, ParsedReply)]
         self.sums = self.create_sum(compressed)
         decoded = self._decode_updates(compressed)
-        if self.sums is None:
-            yield from decoded
-        else:
-            yield from self._sum(decoded, self.sums)
-        yield from (a for a in answers if not isinstance(a, ParsedReply))
+        accepted = decoded if self.sums is None else self._sum(decoded, self.sums)
+        uncompressed = (a for a in answers if not isinstance(a, ParsedReply))
+        for answer in chain(accepted, uncompressed):
+            self.run_state.precision.observe_reply(answer)
+            yield answer
 
     def parse_reply(self, pending: PendingRequest, message: Message) -> ReceivedReply:
         """Parse a reply; raise `CompressionError` if it is unusable by itself."""

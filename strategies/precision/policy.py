@@ -10,9 +10,10 @@ from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.feedback_state.absence import AbsenceCounts, MeanAbsence
 from fl_lowrank.flower.model import Model
 from fl_lowrank.model.step_controller import StepController
-from fl_lowrank.plan.rules import Reason
+from fl_lowrank.plan.rules import Mode, Reason
 
-from ..incoming.replies import ParsedReply
+from ..incoming.matching import NO_REQUEST
+from ..incoming.replies import ParsedReply, ReceivedReply
 from ..ledger import Ledger
 from ..reporting.advice import Advice
 from .rate_control import RateController
@@ -49,6 +50,9 @@ class PrecisionPolicy:
         Whether the messages have shown control variates.
     narrow_arrays : sequence of str
         `list_narrow_arrays` of the first model.
+    has_updates : bool, optional
+        Whether any usable training reply has held an update of the model; None before
+        the first such reply.
     """
 
     advice: Advice
@@ -59,6 +63,7 @@ class PrecisionPolicy:
     mean_absence: MeanAbsence = field(default_factory=MeanAbsence)
     has_variates: bool = False
     narrow_arrays: Sequence[str] = ()
+    has_updates: bool | None = None
 
     def observe_model(self, model: Model, ledger: Ledger) -> Observations:
         """Look at a model that is about to be sent; return all that is known now."""
@@ -66,12 +71,35 @@ class PrecisionPolicy:
         if not self.has_variates:
             self.has_variates = sends_new_variates(model)
         _, dense_bytes = ledger.count_traffic("up")
+        reshaped_share = ledger.count_bytes(Reason.RESHAPED) / max(dense_bytes, 1)
         return Observations(
             has_variates=self.has_variates,
             is_refactored=self.refactoring.is_found,
-            reshaped_share=ledger.count_bytes(Reason.RESHAPED) / max(dense_bytes, 1),
+            reshaped_share=1.0 if self.has_updates is False else reshaped_share,
             ratio_factor=compute_ratio_factor(model.layout, self.narrow_arrays),
         )
+
+    def observe_reply(self, answer: ReceivedReply) -> None:
+        """Record whether a usable training reply holds an update of the model.
+
+        If none does, the weights may return encrypted or through a file store. The
+        server then cannot subtract what it has sent, as with reshaped arrays.
+        """
+        request = answer.pending.request
+        if self.advice.is_secure:  # the server corrects a secure sum itself
+            self.has_updates = True
+        elif request is not NO_REQUEST and not request.zero_step:
+            self.has_updates = self.has_updates or self._holds_update(answer)
+
+    def _holds_update(self, answer: ReceivedReply) -> bool:
+        if not isinstance(answer, ParsedReply):
+            return False
+        parts = answer.parts
+        returned = parts.layout.keys() - parts.manifest.new.keys()
+        if self.is_private:  # the mode of an array depends on its values
+            return bool(returned)
+        modes = (parts.plans[name].mode for name in returned)
+        return any(mode not in (Mode.EXACT, Mode.OMITTED) for mode in modes)
 
     def observe_update(self, answer: ParsedReply, uplink: Uplink) -> None:
         """Look at an accepted update."""
@@ -99,6 +127,7 @@ class PrecisionPolicy:
         return {
             "narrow": list(self.narrow_arrays),
             "variates": self.has_variates,
+            "has_updates": self.has_updates,
             "refactoring": self.refactoring.state_dict(),
             "absences": [list(pair) for pair in self.absences.by_round.items()],
             "mean_absence": [[r, *x] for r, x in self.mean_absence.by_round.items()],
@@ -110,6 +139,7 @@ class PrecisionPolicy:
         """Restore the state from a checkpoint."""
         self.narrow_arrays = stored["narrow"]
         self.has_variates = stored["variates"]
+        self.has_updates = stored["has_updates"]
         self.refactoring = RefactoringDetector.from_state_dict(stored["refactoring"])
         self.absences = AbsenceCounts(dict(stored["absences"]))
         self.mean_absence = MeanAbsence(

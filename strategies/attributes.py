@@ -180,7 +180,11 @@ class ForwardedAttributes:
             return Owner.SETTINGS
         if hasattr(self.inner, name) or name in self._deleted_names:
             return Owner.INNER
-        return Owner.SETTINGS if name in self._keywords else Owner.WRAPPER
+        if name in self._keywords:
+            return Owner.SETTINGS
+        # The strategy may read a new attribute, but a subclass has state of its own.
+        is_subclass = ForwardedAttributes not in type(self).__bases__
+        return Owner.WRAPPER if is_subclass or name.startswith("_") else Owner.INNER
 
     def _set_setting(self, name: str, value: Any) -> None:
         if name not in self._keywords:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import wraps
 from logging import INFO, WARNING
 from pathlib import Path
+from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -28,11 +29,12 @@ from .aggregation.inbox import Inbox
 from .aggregation.patience import Patience
 from .aggregation.round import Round
 from .attributes import ForwardedAttributes
-from .grid import CompressedGrid
+from .grid import is_compressed_grid, is_grid
 from .inner import traits
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
-from .ledger import Ledger, Purpose
+from .ledger import Ledger, Purpose, rebuild_metrics
 from .nodes.coalescing import with_coalescing
+from .nodes.message_ids import with_message_ids
 from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
@@ -48,6 +50,7 @@ from .settings import (
     DEFAULT_PRESET,
     DEFAULT_SCALE_KEY,
     ArraySelection,
+    Settings,
     is_default,
 )
 
@@ -65,6 +68,24 @@ _NO_RUN = (
     "grid = CompressedGrid(grid). With several wrappers, Compressed must be the "
     "outermost wrapper: Compressed(DifferentialPrivacy...(...))"
 )
+_NO_GRID = (
+    "Compressed: expected a Grid among the arguments of the strategy's own start(), "
+    "found none, so %s. Pass the Grid as an argument, or leave the strategy unwrapped "
+    "and give it CompressedGrid(grid)"
+)
+_BYPASSED = (
+    "Compressed: %(name)s was replaced on the wrapper, but %(inner)s has its own "
+    "start(), which never calls the wrapper's methods; replace "
+    "strategy.inner.%(name)s instead"
+)
+#: The methods that a strategy's ``start`` calls.
+_LOOP_METHODS = (
+    "summary",
+    "configure_train",
+    "aggregate_train",
+    "configure_evaluate",
+    "aggregate_evaluate",
+)
 _START_IN_LOOP = (
     "Compressed: start() was called with the result of the previous start(), but each "
     "call begins a new run, and the first rounds of a run send the most bytes. To call "
@@ -78,17 +99,9 @@ def _unless_inner_has_loop(start: _Start) -> _Start:
 
     @wraps(start)
     def dispatch(self: Compressed, *args: Any, **kwargs: Any) -> Result:
-        if not traits.overrides_start(self.inner):
-            return start(self, *args, **kwargs)
-        with self._running():
-            return run_custom_loop(
-                self.inner,
-                self._run_settings,
-                args,
-                kwargs,
-                samples_freely=self._samples_freely,
-                on_run=self._set_run,
-            )
+        if traits.overrides_start(self.inner):
+            return self._start_inner_loop(args, kwargs)
+        return start(self, *args, **kwargs)
 
     return cast(_Start, dispatch)
 
@@ -116,13 +129,17 @@ class Compressed(ForwardedAttributes, Strategy):
     settings: an assignment is validated at once, and applies from the next run. If the
     inner strategy has an attribute with the name of a setting, the name refers to the
     setting in the Message API and to that attribute in the legacy API, and the log
-    reports the clash. ``strategy.inner`` always is the inner strategy.
+    reports the clash. ``strategy.inner`` always is the inner strategy. A new public
+    attribute goes to the inner strategy; in the Message API, a subclass of `Compressed`
+    keeps its new attributes.
 
     Strategies that need only the weighted mean of the updates (FedAvg, FedAvgM,
     FedProx, FedAdam, FedYogi, FedAdagrad) receive one reply that holds this mean, which
     saves server memory. All other strategies, and all legacy strategies, receive every
     reply as a full model. A strategy that overrides ``start`` runs it over a
-    `CompressedGrid`.
+    `CompressedGrid`, which replaces the Grid, or a proxy of the Grid, among the
+    arguments. That ``start`` calls the methods of ``strategy.inner``, not the
+    wrapper's.
 
     Parameters
     ----------
@@ -169,11 +186,12 @@ class Compressed(ForwardedAttributes, Strategy):
         no rule of ``uplink`` names. In the legacy API, list indices; -1 is the last.
         ``max_norm`` does not check these arrays.
     personal : str, int or sequence
-        Arrays that each client keeps for itself (personalization), such as a
-        classification head, selected as in ``exact``. The server's copies stay
-        unchanged. Their updates are not sent if the reply keeps the received record
-        key, and either the received names or the whole list in its order. Other replies
-        can disclose them.
+        The sure way to keep an array private is to leave it out of the client's reply.
+        This setting is for arrays that stay in the reply, but that each client keeps
+        for itself (personalization), such as a classification head. They are selected
+        as in ``exact``, and the server's copies stay unchanged. Their updates are not
+        sent if the reply keeps the received record key, and either the received names
+        or the whole list in its order. Other replies can disclose them.
     scale_key : str
         The key of the clients' learning rate in the train config. Residuals are stored
         divided by the learning rate, so that it may change between rounds. In the
@@ -443,12 +461,16 @@ class Compressed(ForwardedAttributes, Strategy):
             or if ``evict`` names an unknown client.
         """
         check_initial("Compressed", initial_arrays)
-        if self._run_settings.uplink is not None and isinstance(grid, CompressedGrid):
+        if self._run_settings.uplink is not None and is_compressed_grid(grid):
             msg = (
                 "Compressed: the grid is compressed already; pass start() the Grid "
                 "that the ServerApp receives"
             )
             raise SettingError(msg)
+
+        # The app may have replaced the inner aggregation since it wrapped the strategy.
+        if self._run_settings.linear and not traits.is_linear(self.inner):
+            self._update_settings()
 
         # Create the server's state, or restore it from the checkpoint.
         settings = self._run_settings.with_uplink(
@@ -469,7 +491,7 @@ class Compressed(ForwardedAttributes, Strategy):
         self._patience = Patience()
 
         # Connect to the clients.
-        grid = with_nonblocking_pull(grid)
+        grid = with_message_ids(with_nonblocking_pull(grid))
         if run.compresses:
             # Subclasses need the model's lossless arrays to read replies.
             fitted = run.state.uplink
@@ -504,6 +526,36 @@ class Compressed(ForwardedAttributes, Strategy):
         run.state.log_summary()
         return result
 
+    def _start_inner_loop(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Result:
+        """Call the inner strategy's own ``start``, with compression on its Grid."""
+        for name in filter(self._is_replaced, _LOOP_METHODS):
+            inner = type(self.inner).__name__
+            log(WARNING, "%s", _BYPASSED % {"name": name, "inner": inner})
+        settings = self._run_settings
+        resume = values.parse_path(kwargs.pop("resume", None)) or settings.resume
+        settings = replace(settings, resume=resume)
+        evict = kwargs.pop("evict", ())
+        if not any(map(is_grid, [*args, *kwargs.values()])):
+            self._report_missing_run(_NO_GRID, settings)
+            return self.inner.start(*args, **kwargs)
+        with self._running():
+            return run_custom_loop(
+                self.inner,
+                settings,
+                args,
+                kwargs,
+                evict=evict,
+                samples_freely=self._samples_freely,
+                on_run=self._set_run,
+            )
+
+    def _is_replaced(self, name: str) -> bool:
+        """Return whether the app has replaced a method, also in a subclass."""
+        inherited = MethodType(getattr(type(self), name), self)
+        if vars(self).get(name, inherited) != inherited:  # an undone patch may equal it
+            return True
+        return not has_unmodified_methods(self, [name])
+
     def _can_overlap_evaluation(
         self, grid: Grid, should_stop: ShouldStop | None
     ) -> bool:
@@ -516,6 +568,7 @@ class Compressed(ForwardedAttributes, Strategy):
             and should_stop is None
             and traits.can_defer_evaluation(self.inner)
             and type(self).aggregate_evaluate is Compressed.aggregate_evaluate
+            and "aggregate_evaluate" not in vars(self)
         )
 
     def _samples_freely(self, *grids: object) -> bool:
@@ -574,7 +627,7 @@ class Compressed(ForwardedAttributes, Strategy):
         if metrics is not None:
             run.progress.record_app_keys(metrics)
             totals = run.progress.omit_app_keys(run.state.ledger.round(server_round))
-            metrics = MetricRecord(dict(metrics.items()) | totals)
+            metrics = rebuild_metrics(metrics, dict(metrics.items()) | totals)
         return arrays, metrics
 
     @cpu_by_default()
@@ -616,14 +669,19 @@ class Compressed(ForwardedAttributes, Strategy):
         self._current_run.evict(clients)
 
     def _call_without_run(self, method: Callable[..., _T], *args: object) -> _T:
-        """Call a method of the inner strategy as it is, as an app's unit tests expect.
+        """Call a method of the inner strategy as it is, as unit tests expect."""
+        self._report_missing_run(_NO_RUN, self._run_settings)
+        with device_of_app():
+            return method(*args)
+
+    def _report_missing_run(self, template: str, settings: Settings) -> None:
+        """Warn once that the inner strategy is called without compression.
 
         Raises
         ------
         ProtocolError
             If the app relies on the run for more than saving bytes.
         """
-        settings = self._run_settings
         has_written_norm = not is_default(self._keywords["max_norm"])
         needs_run = {
             "personal=": (settings.uplink or settings.arguments).personal,
@@ -634,12 +692,10 @@ class Compressed(ForwardedAttributes, Strategy):
             "differential privacy": settings.is_private,
         }
         if needed := " and ".join(name for name, x in needs_run.items() if x):
-            raise ProtocolError(_NO_RUN % f"the wrapper cannot support {needed}")
+            raise ProtocolError(template % f"the wrapper cannot support {needed}")
         if not self._has_warned_of_no_run:
             self._has_warned_of_no_run = True
-            log(WARNING, _NO_RUN, "nothing is compressed")
-        with device_of_app():
-            return method(*args)
+            log(WARNING, template, "nothing is compressed")
 
     def _configure_messages(
         self,

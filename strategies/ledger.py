@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
-from typing import Any, Literal, NamedTuple, TypeAlias, get_args
+from typing import Any, Literal, NamedTuple, TypeAlias, cast, get_args
 
 import numpy as np
 from flwr.app import Message, MetricRecord
@@ -625,7 +625,21 @@ def select_logged_metrics(
     remain available in the result and in `Ledger.rounds`.
     """
     omitted = METRIC_KEYS.difference(_LOGGED_KEYS, app_keys)
-    return MetricRecord({k: v for k, v in metrics.items() if k not in omitted})
+    return rebuild_metrics(
+        metrics, {k: v for k, v in metrics.items() if k not in omitted}
+    )
+
+
+def rebuild_metrics(
+    original: Mapping[str, Any], values: dict[str, Any]
+) -> MetricRecord:
+    """Return values in the form of an app's metrics: a record, or else a plain dict.
+
+    Flower accepts a dict in place of a record, with values that a record would refuse.
+    """
+    if isinstance(original, MetricRecord):
+        return MetricRecord(values)
+    return cast(MetricRecord, values)
 
 
 def format_size(size: int) -> str:

@@ -3,7 +3,7 @@
 Classes and functions are listed in `PRIVATE_NAMES` and imported on first use, so a
 missing name affects only the modules that need it. To add a name, list it there, in
 ``__all__`` and under ``TYPE_CHECKING``. Private attributes are read by the functions
-below, by `arriving`, `lazy_record` and `testing.transport`.
+below, by `arriving` and by `lazy_record`.
 ``tests/test_flower_internals.py`` removes each name in turn.
 """
 
@@ -22,7 +22,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from ..errors import log
-from .compatibility import PrivateName, is_older_than, warn_missing
+from .compatibility import PrivateName, is_older_than, missing_error, warn_missing
 
 if TYPE_CHECKING:
     from flwr.app.message.message import make_message
@@ -60,6 +60,7 @@ __all__ = [
     "retry_invoker",
     "running_context",
     "running_mods",
+    "set_metadata",
 ]
 
 
@@ -152,6 +153,22 @@ _NO_DELIVERY_WAIT = (
 def is_secure_aggregation(content: RecordDict) -> bool:
     """Return whether a message belongs to a secure aggregation, of any Flower."""
     return any(key.startswith("secagg") for key in content)
+
+
+def set_metadata(message: Message, **fields: object) -> None:
+    """Set read-only metadata, as Flower's grids do when they send a message.
+
+    Raises
+    ------
+    MissingPackageError
+        If Flower stores a field under another name.
+    """
+    stored = vars(message.metadata)
+    for name, value in fields.items():
+        if f"_{name}" not in stored:
+            effect = "Hand-written grids and fl_lowrank.tools.testing cannot run"
+            raise missing_error(f"Metadata._{name}", effect)
+        stored[f"_{name}"] = value
 
 
 def simulated_node_ids(grid: object) -> list[int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from logging import INFO
@@ -17,6 +16,7 @@ from fl_lowrank.flower.internals import log
 
 from ..ledger import KEYS_WITH_EVALUATION, METRIC_KEYS, Ledger, select_logged_metrics
 from .configs import ConfigChanges
+from .metric_lines import decode_metrics, encode_metrics
 
 _TABLES = (
     "train_metrics_clientapp",
@@ -118,7 +118,7 @@ class TrainingProgress:
         lines = self._lines.setdefault(table, {})
         for round_, metrics in getattr(self.result, table).items():
             if round_ not in lines:
-                lines[round_] = json.dumps([round_, dict(metrics.items())]).encode()
+                lines[round_] = encode_metrics(round_, metrics)
         return np.frombuffer(b"\n".join(lines.values()), np.uint8)
 
     @classmethod
@@ -126,8 +126,8 @@ class TrainingProgress:
         """Restore the progress from its state in a checkpoint."""
         result = Result()
         for table, rows in zip(_TABLES, plain["metrics"], strict=True):
-            for round_, metrics in map(json.loads, rows.tobytes().splitlines()):
-                getattr(result, table)[round_] = MetricRecord(metrics)
+            lines = rows.tobytes().splitlines()
+            getattr(result, table).update(map(decode_metrics, lines))
         if plain["aggregated"]:
             result.arrays = plain["arrays"]
         return cls(

@@ -55,6 +55,7 @@ from ..checkpoint.decentralised import resume_relay, save_relay
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
 from ..nodes.coalescing import with_coalescing
+from ..nodes.message_ids import with_message_ids
 from ..nodes.waiting import unwrap_grid
 from ..running.loop import EvaluateFn, RunArguments, ShouldStop
 from .client_metrics import average_metrics, scalar_metrics
@@ -302,6 +303,7 @@ class Decentralised(Clocked):
 
         self.summary()
         save()  # so that no request ID is reused after a restart
+        grid = with_message_ids(grid)
         if resumed is None:  # a resumed run continues with the nodes that are connected
             exchange.wait_for_all(grid)
         plan = RunArguments(

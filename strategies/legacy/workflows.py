@@ -26,6 +26,7 @@ from ..incoming.matching import (
     renew_message,
     restore_first_ids,
 )
+from ..nodes.message_ids import pair_by_node
 from .calls import Call, is_refusal
 from .transport import Transport
 
@@ -108,7 +109,7 @@ def _on_send_and_receive(
         wait = max(message.metadata.ttl for message in messages) + _GRACE_SECONDS
     replies = list[Message]()
     while True:  # repeats only the calls that `Transport.fail` wants uncompressed
-        send = partial(method, timeout=wait)
+        send = partial(_exchange, method, timeout=wait)
         begin = time.monotonic()
         arrived, ids = _send(transport, send, messages, timeout, waits=True)
         if transport.is_sending:
@@ -116,12 +117,21 @@ def _on_send_and_receive(
         left = None if wait is None else wait - (time.monotonic() - begin)
         arrivals = [_parse_reply(transport, reply) for reply in arrived]
         if ids and (left is None or left > 0.0):
-            resend = partial(method, timeout=left)
+            resend = partial(_exchange, method, timeout=left)
             arrivals = _resend_refused(transport, resend, arrivals)
         restored, messages = _receive(transport, arrivals, awaited=ids)
         replies += restored
         if not messages:
             return replies
+
+
+def _exchange(
+    method: Any, messages: list[Message], timeout: float | None
+) -> list[Message]:
+    """Call a Grid's ``send_and_receive``, and add the IDs that the Grid omits."""
+    replies = list(method(messages, timeout=timeout))
+    pair_by_node(messages, replies)
+    return replies
 
 
 def _parse_reply(transport: Transport, reply: Message) -> _Arrival:

@@ -25,7 +25,7 @@ from ..incoming.matching import is_unanswered, match_by_request_id
 from .node_record import NodeState, Registration, parse_registration
 from .registry import RETRY_SECONDS, ClientRegistry
 from .simulated import nodes_by_partition, select_representatives
-from .waiting import can_poll, needs_liveness_polling, send_and_receive
+from .waiting import can_poll, can_pull, needs_liveness_polling, send_and_receive
 
 _RETRY_TIMEOUT = 30.0  # timeout of a repeated request, while registered nodes wait
 _IDLE_WAIT_SECONDS = 5.0  # wait for idle nodes before an asynchronous loop
@@ -172,7 +172,8 @@ class Registrar:
         node is listed once it has replied. Nodes without the mod are listed last.
         """
         registry = self.registry
-        connected = self._poll(grid, run_id, timeout)
+        register = self._poll if can_pull(grid) else self._exchange
+        connected = register(grid, run_id, timeout)
         if not registry.count_clients():
             now = time.monotonic()
             times = (registry.get_record(node).asked_at for node in connected)
@@ -336,7 +337,8 @@ class Registrar:
 
     def _collect_answers(self, grid: Grid, connected: Sequence[int]) -> None:
         """Pull the answers that have arrived, and register their nodes if possible."""
-        if sent_to := self.registry.list_requests(connected):
+        sent_to = self.registry.list_requests(connected)
+        if sent_to and can_pull(grid):
             replies = list(grid.pull_messages(list(sent_to)))
             for node, claim in self._read_replies(sent_to, replies).items():
                 self.registry.record_claim(node, claim)

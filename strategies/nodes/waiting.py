@@ -83,8 +83,13 @@ def needs_liveness_polling(grid: Grid) -> bool:
 
 def can_poll(grid: Grid) -> bool:
     """Return whether a grid is Flower's own, whose waiting is only a loop of pulls."""
-    method = unwrap_grid(grid).send_and_receive
+    method = getattr(unwrap_grid(grid), "send_and_receive", None)
     return getattr(method, "__module__", "").startswith("flwr.")
+
+
+def can_pull(grid: Grid) -> bool:
+    """Return whether a grid has more than ``send_and_receive``; a test's may not."""
+    return hasattr(unwrap_grid(grid), "pull_messages")
 
 
 def read_clock(grid: Grid) -> float:

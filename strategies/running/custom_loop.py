@@ -10,10 +10,8 @@ from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
-from fl_lowrank.parsing import values
-
 from ..fedbuff import FedBuff
-from ..grid import CompressedGrid
+from ..grid import CompressedGrid, is_grid
 from ..settings import Settings
 from .run import Run
 
@@ -24,6 +22,7 @@ def run_custom_loop(
     args: Sequence[Any],
     kwargs: dict[str, Any],
     *,
+    evict: str | Sequence[str],
     samples_freely: Callable[[Grid], bool],
     on_run: Callable[[Run], None],
 ) -> Result:
@@ -34,11 +33,8 @@ def run_custom_loop(
     ``on_run`` receives the run before the loop begins.
     """
     settings = replace(settings, who="CompressedGrid", linear=False)
-    resume = values.parse_path(kwargs.pop("resume", None))
-    settings = replace(settings, resume=resume or settings.resume)
-    evict = kwargs.pop("evict", ())
 
-    # The app's start() may have any signature, so arguments are found by type.
+    # The app's start() may have any signature, so arguments are found by their values.
     grids = list[CompressedGrid]()
 
     def wrap(grid: Grid) -> CompressedGrid:
@@ -48,16 +44,14 @@ def run_custom_loop(
         grids.append(wrapped)
         return wrapped
 
-    args, kwargs = _replace_arguments(args, kwargs, Grid, wrap)
-    if not grids:
-        return inner.start(*args, **kwargs)
+    args, kwargs = _replace_arguments(args, kwargs, is_grid, wrap)
     grid = grids[-1]
     on_run(grid._run)
 
     # Continue from the checkpoint.
     model = grid.last_model
     if model is not None:
-        args, kwargs = _replace_arguments(args, kwargs, ArrayRecord, lambda _: model)
+        args, kwargs = _replace_arguments(args, kwargs, _is_model, lambda _: model)
     if evict:
         grid._run.evict(evict)
     if isinstance(inner, FedBuff):
@@ -76,15 +70,19 @@ def run_custom_loop(
     return result
 
 
+def _is_model(value: object) -> bool:
+    return isinstance(value, ArrayRecord)
+
+
 def _replace_arguments(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-    kind: type,
+    is_selected: Callable[[object], bool],
     change: Callable[[Any], object],
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a call, with ``change`` applied to those of a type."""
+    """Return the arguments of a call, with ``change`` applied to selected ones."""
 
     def convert(value: object) -> object:
-        return change(value) if isinstance(value, kind) else value
+        return change(value) if is_selected(value) else value
 
     return tuple(map(convert, args)), {k: convert(v) for k, v in kwargs.items()}

@@ -140,3 +140,18 @@ def test_a_copy_keeps_the_state_of_a_subclass(duplicate):
     original.best = 0.5
     copied = duplicate(original)
     assert (copied.best, copied.seed) == (0.5, 3)
+
+
+def test_a_new_public_attribute_goes_to_the_inner_strategy(strategy):
+    strategy.save_path = "models"
+    assert strategy.save_path == strategy.inner.save_path == "models"
+    del strategy.save_path
+    assert not hasattr(strategy.inner, "save_path")
+
+
+@pytest.mark.parametrize(("wrap", "name"), [(Compressed, "_best"), (WithMixin, "best")])
+def test_private_attributes_and_those_of_a_subclass_stay_on_the_wrapper(wrap, name):
+    strategy = wrap(FedAvg())
+    setattr(strategy, name, 0.5)
+    assert getattr(strategy, name) == 0.5
+    assert not hasattr(strategy.inner, name)

@@ -13,7 +13,6 @@ from typing import Any, cast
 
 from flwr.app import Array, Error, Message, Metadata
 
-from ...flower.compatibility import missing_error
 from ...flower.internals import (
     SUPERLINK_NODE_ID,
     SYSTEM_MESSAGE_TYPE,
@@ -24,6 +23,7 @@ from ...flower.internals import (
     message_from_proto,
     message_to_proto,
 )
+from ...flower.internals import set_metadata as set_metadata
 
 
 def become_server(run_id: int) -> None:
@@ -117,20 +117,3 @@ def superlink_error(request: Metadata, code: int, now: float) -> Message:
     )
     reason = "The request has expired." if forgotten else "The node is offline."
     return make_message(metadata=metadata, error=Error(code=code, reason=reason))
-
-
-def set_metadata(message: Message, **fields: object) -> None:
-    """Set read-only metadata, as Flower's grids do when they send a message.
-
-    Raises
-    ------
-    MissingPackageError
-        If Flower stores a field under another name.
-    """
-    stored = vars(message.metadata)
-    for name, value in fields.items():
-        if f"_{name}" not in stored:
-            raise missing_error(
-                f"Metadata._{name}", "fl_lowrank.tools.testing cannot run"
-            )
-        stored[f"_{name}"] = value

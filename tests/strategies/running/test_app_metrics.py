@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import logging
+from fractions import Fraction
 
+import numpy as np
 import pytest
+import torch
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed, FedBuff
+from fl_lowrank.strategies.checkpoint.metric_lines import decode_metrics
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import quadratic_app, train
 
@@ -48,3 +52,37 @@ def test_the_ledger_fills_no_gap_in_a_metric_of_the_app(tmp_path):
         result = train(strategy, grid=grid, num_rounds=num_rounds, resume=resume)
     found = [m.get("dropped") for m in result.train_metrics_clientapp.values()]
     assert found == [None, pytest.approx(7), None]
+
+
+@pytest.mark.parametrize("make", [FedAvg, lambda **given: FedBuff(2, 2, **given)])
+def test_metrics_in_a_dict_keep_their_types_across_a_resume(make, tmp_path):
+    own = {
+        "loss": np.float32(0.5),
+        "site": "first\nsecond",
+        "matrix": np.eye(2),
+        "tensor": torch.tensor(2.0),
+        ("class", 1): {3: (None, True)},
+    }
+
+    def measure(*_):
+        return own | {"other": Fraction(1, 3)}
+
+    grid, path = report({}), tmp_path / "run.ckpt"
+    for num_rounds, resume in (1, None), (2, path):
+        inner = make(train_metrics_aggr_fn=measure, evaluate_metrics_aggr_fn=measure)
+        strategy = Compressed(inner, checkpoint=path, resume=resume)
+        result = train(strategy, grid=grid, num_rounds=num_rounds, evaluate_fn=measure)
+    for table in (
+        result.train_metrics_clientapp,
+        result.evaluate_metrics_clientapp,
+        result.evaluate_metrics_serverapp,
+    ):
+        for metrics in table.values():
+            assert type(metrics) is dict
+            assert repr({key: metrics[key] for key in own}) == repr(own)
+        assert (table[1]["other"], table[2]["other"]) == ("1/3", Fraction(1, 3))
+    assert result.train_metrics_clientapp[1]["bytes_up"] > 0
+
+
+def test_a_dict_in_an_older_checkpoint_can_be_read():
+    assert decode_metrics(b'[2, {"site": "first"}]') == (2, {"site": "first"})

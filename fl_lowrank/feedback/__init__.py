@@ -26,8 +26,9 @@ the model before training (`Feedback.begin`), and ``u`` is the update from that 
 point.
 
 ``c`` is what the receiver decodes from the message of the last `Feedback.prepare`. The
-sender computes its next state (``settle``) only when it learns whether that
-message was applied; a lost message leaves ``mem`` and ``h`` unchanged. ``share`` is
+sender computes its next state (``settle``) only when it learns whether that message was
+applied. After a lost message, the residual of ``ef`` is ``mem + u``, so the update is
+sent later; ``h``, and the ``mem`` of the other methods, stay unchanged. ``share`` is
 what the receiver adds to ``S``, the aggregated feedback state of all clients.
 """
 

@@ -101,6 +101,7 @@ def draw_panels(
     write_legend(figure, legend)
     save_figure(figure, path, dpi)
     if with_pdf:
+        figure.set_layout_engine("none")  # reuse the layout, which is slow to compute
         save_figure(figure, path.with_suffix(".pdf"), dpi)
 
 

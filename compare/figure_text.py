@@ -11,7 +11,7 @@ if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
     from matplotlib.lines import Line2D
     from matplotlib.text import Text
 
-_CHARACTERS_PER_INCH = 12.7  # in the font of the legend
+_CHARACTERS_PER_INCH = 12.7  # at a font size of up to 10 points
 
 
 def make_literal(*texts: Text) -> None:

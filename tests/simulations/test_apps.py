@@ -338,4 +338,4 @@ def test_rounds_record_the_bytes_of_each_array(uplink: str, tmp_path: Path) -> N
     shown = io.StringIO()
     write_report(tmp_path, Console(file=shown, width=100), arrays=True)
     assert "│8.weight " in shown.getvalue() or uplink.startswith("budget")
-    assert "│envelope " in shown.getvalue()
+    assert "\nenvelope " in shown.getvalue()

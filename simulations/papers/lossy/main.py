@@ -67,9 +67,10 @@ def show(rows: Sequence[LossyRun], console: Console) -> None:
         "state diverges.",
         padding=0,  # to fit 80 columns
     )
-    for title in ("Problem", "Step size", "Faults", "Commit rule"):
+    table.add_column("Problem", no_wrap=True)
+    for title in ("Step\nsize", "Faults", "Commit rule"):
         table.add_column(title)
-    for title in ("Rounds to\nnorm 1e-10", "Error floor", "Check"):
+    for title in ("Rounds to\nnorm 1e-10", "Error\nfloor", "Check"):
         table.add_column(title, justify="right")
     for row in rows:
         descent = row.descent

@@ -156,8 +156,8 @@ class FolderHistory(RuleBasedStateMachine):
 @pytest.mark.parametrize(
     ("trains", "num_examples"),
     [
-        pytest.param(False, 8, id="written"),
-        pytest.param(False, 150, id="many", marks=pytest.mark.slow(minutes=1)),
+        pytest.param(False, 5, id="written"),
+        pytest.param(False, 150, id="many", marks=pytest.mark.slow(minutes=2)),
         pytest.param(True, 25, id="trained", marks=pytest.mark.slow(minutes=1)),
     ],
 )

@@ -198,6 +198,7 @@ def test_a_file_system_without_locks_works(commands, monkeypatch):
         ),
     ],
 )
+@pytest.mark.ci
 def test_existing_rows_keep_their_rates(first, added, rate, values, commands):
     commands.start(first)
     commands.resume(f"{added} --{rate} 0.01")

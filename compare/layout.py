@@ -38,4 +38,4 @@ def format_table(rows: Sequence[Sequence[str]]) -> str:
 
 def _measure_terminal() -> int:
     """Return the number of columns; a file has no limit."""
-    return shutil.get_terminal_size(fallback=(sys.maxsize, 0)).columns
+    return shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize

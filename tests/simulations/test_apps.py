@@ -337,5 +337,5 @@ def test_rounds_record_the_bytes_of_each_array(uplink: str, tmp_path: Path) -> N
             assert sizes["8.weight"] > 4 * 0.1 * NUM_CLIENTS * prod(shapes["8.weight"])
     shown = io.StringIO()
     write_report(tmp_path, Console(file=shown, width=100), arrays=True)
-    assert "│8.weight " in shown.getvalue() or uplink.startswith("budget")
+    assert "\n8.weight " in shown.getvalue() or uplink.startswith("budget")
     assert "\nenvelope " in shown.getvalue()

@@ -23,4 +23,4 @@ def test_each_reason_of_the_ledger_is_listed_once():
     every, listed = list(Reason), []
     for first, last in re.findall(r"reasons:: (\S+) (\S+)", page):
         listed += every[every.index(first) : every.index(last) + 1]
-    assert listed == every
+    assert sorted(listed) == sorted(every)

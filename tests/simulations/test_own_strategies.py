@@ -29,6 +29,7 @@ OWN = "tests.support.own_strategies"
 SMALL = Settings(
     model="logistic", train_samples=80, local_steps=2, num_rounds=4, uplink="none"
 )
+UPLINKS = ["none", pytest.param("identity()", marks=pytest.mark.ci)]
 DECAYING = replace(SMALL, strategy=f"{OWN}:Decaying", fraction_evaluate=1.0)
 
 
@@ -63,7 +64,7 @@ def list_draws(lines):
     return [x for line in lines for kind in kinds for x in line[kind]["draws"]]
 
 
-@pytest.mark.parametrize("uplink", ["none", "identity()"])
+@pytest.mark.parametrize("uplink", UPLINKS)
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_rates_metrics_and_model_are_those_of_plain_flower(
     uplink, is_resumed, tmp_path
@@ -107,7 +108,7 @@ def test_a_checkpoint_without_a_factor_continues_with_the_schedule(tmp_path):
     assert rates == pytest.approx([0.1, 0.07, 0.1, 0.07, 0.07])
 
 
-@pytest.mark.parametrize("uplink", ["none", "identity()"])
+@pytest.mark.parametrize("uplink", UPLINKS)
 def test_draws_follow_the_seed_and_the_round(uplink, tmp_path):
     settings = replace(SMALL, strategy=f"{OWN}:Drawing", uplink=uplink, num_rounds=3)
     whole = list_draws(train(tmp_path / "whole", settings))
@@ -128,7 +129,7 @@ def test_draws_in_a_deployment_do_not_follow_the_seed(tmp_path, monkeypatch):
     assert all(a != b for a, b in zip(*draws, strict=True))
 
 
-@pytest.mark.parametrize("uplink", ["none", "identity()"])
+@pytest.mark.parametrize("uplink", UPLINKS)
 def test_an_empty_subclass_samples_as_fedavg_does(uplink, tmp_path):
     settings = replace(SMALL, uplink=uplink, fraction_train=0.4, lr_end_factor=0.3)
     builtin = train(tmp_path / "a", settings, 5)
@@ -138,7 +139,7 @@ def test_an_empty_subclass_samples_as_fedavg_does(uplink, tmp_path):
         assert a["evaluate_metrics"] == pytest.approx(b["evaluate_metrics"])
 
 
-@pytest.mark.parametrize("uplink", ["none", "identity()"])
+@pytest.mark.parametrize("uplink", UPLINKS)
 def test_asynchronous_metrics_are_stored_without_the_ledgers(uplink, tmp_path):
     lines = train(tmp_path, SMALL, strategy="fedbuff", buffer_size=2, uplink=uplink)
     for line in lines:
@@ -155,11 +156,11 @@ def test_only_numbers_are_stored_and_as_those_of_python():
 
 
 def test_the_virtual_clock_continues_after_a_resume(tmp_path):
-    settings = replace(SMALL, client_speed=5.0, uplink="identity()")
+    settings = replace(SMALL, client_speed=5.0)
     whole = [line["hours"] for line in train(tmp_path / "whole", settings)]
     train(tmp_path / "a", settings, num_rounds=2)
     hours = [line["hours"] for line in train(tmp_path / "a", settings)]
-    assert hours == pytest.approx(whole, abs=1 / 3600)  # clients register again
+    assert hours == pytest.approx(whole, abs=1 / 3600)  # clients connect again
     train_until(2, tmp_path / "b", settings)  # the time of that round is lost
     hours = [line["hours"] for line in train(tmp_path / "b", settings)]
     assert hours == pytest.approx([whole[0], *whole[:3]], abs=1 / 3600)

@@ -62,6 +62,7 @@ LEGACY = (
     "tests/trained/runs.py",
     "tests/strategies/checkpoint/test_flower_types.py",
     "tests/strategies/test_unit_testing.py",
+    "tests/strategies/nodes/test_message_ids.py",
     "tests/scenarios/apps/test_published_networks.py",
     "tests/support/list_apps.py",
     "examples/numpy-client/",

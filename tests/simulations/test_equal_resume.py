@@ -123,6 +123,13 @@ def test_a_large_state_is_deleted_and_the_report_notes_its_loss(simulate, monkey
     )
 
 
+def test_a_small_state_is_kept_although_its_estimate_was_large(tmp_path):
+    model_bytes = client_state.MAX_KEPT_BYTES
+    with client_state.keep_client_state(tmp_path, 2, model_bytes, print):
+        (tmp_path / "state").write_bytes(bytes(100))
+    assert (tmp_path / "state").exists()
+
+
 def test_the_users_state_folder_is_never_deleted(simulate, monkeypatch, tmp_path):
     monkeypatch.setattr(client_state, "MAX_KEPT_BYTES", 0)
     monkeypatch.setenv("FL_LOWRANK_MEMORY_DIR", str(tmp_path / "own"))

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from torch.nn.functional import conv2d, linear, max_pool2d
 
 from simulations.errors import SimulationError
 from simulations.models import MODELS, build_model
@@ -31,6 +32,19 @@ def test_number_of_parameters(name: str, shape: tuple[int, ...], count: int) -> 
 
 def test_the_default_model_has_enough_parameters_to_be_worth_compressing() -> None:
     assert _count("digits-cnn", (1, 8, 8)) >= 50_000
+
+
+def test_lenet_computes_the_network_of_niid_bench() -> None:
+    model = build_model("lenet", (3, 32, 32), 10, seed=0).requires_grad_(False)
+    parameters = list(model.parameters())
+    layers = list(zip(parameters[::2], parameters[1::2], strict=True))
+    images = torch.randn(8, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+    features = images
+    for weight, bias in layers[:2]:
+        features = max_pool2d(conv2d(features, weight, bias).relu(), 2)
+    for weight, bias in layers[2:4]:
+        features = linear(features.flatten(1), weight, bias).relu()
+    torch.testing.assert_close(model(images), linear(features, *layers[4]))
 
 
 def test_batch_norm_model_has_running_statistics() -> None:

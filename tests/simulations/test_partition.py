@@ -36,6 +36,13 @@ def _entropy(partitioning: Partitioning) -> float:
     return float(partition_statistics(parts, labels, 10)["label_entropy_bits_mean"])
 
 
+def test_a_client_above_the_mean_size_gets_no_further_class() -> None:
+    labels = load_dataset("digits").train_y.numpy()
+    for part in partition_dataset(_partitioning(scheme="dirichlet-by-class"), 10):
+        largest_class = np.bincount(labels[part]).max()
+        assert len(part) - largest_class <= len(labels) / 10
+
+
 @pytest.mark.parametrize("scheme", PARTITIONS)
 def test_partitions_are_disjoint_and_reproducible(scheme: str) -> None:
     parts = partition_dataset(_partitioning(scheme=scheme), NUM_CLIENTS)

@@ -551,3 +551,23 @@ def test_masks_and_observed_ranges_arrive_without_delay(name: str) -> None:
         np.testing.assert_allclose(
             compressed[exact].numpy(), plain[exact].numpy(), 1e-5
         )
+
+
+def test_a_rollback_also_discards_the_residuals_of_the_harmful_update():
+    start, direction = np.random.default_rng(0).normal(size=(2, 40, 50)).astype("f4")
+    models = []
+
+    def step(arrays, _):
+        server_round = len(models)
+        if server_round in (4, 5):
+            raise RuntimeError("cannot train")
+        return {"w": arrays["w"] + (0.3 if server_round == 3 else 1e-4) * direction}
+
+    Compressed(FedAvg(fraction_evaluate=0.0), "*: topk(fraction=0.1)").start(
+        LoopbackGrid(app_of(step), 2),
+        record_of(w=start),
+        num_rounds=16,
+        evaluate_fn=lambda _, arrays: models.append(arrays["w"].numpy()),
+    )
+    # Only the 13 small steps can remain.
+    assert np.linalg.norm(models[-1] - start) < 13e-4 * np.linalg.norm(direction)

@@ -4,7 +4,7 @@ from itertools import count
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.feedback_state.absence import MeanAbsence
@@ -200,3 +200,18 @@ def test_a_widened_model_is_no_change_of_the_size_target():
     assert list_percents([first, widened]) == [2.5, 1.25]
     # An NMSE of 0.02 takes about three of a float32's 32 bits, or four times 2.5%.
     assert widened.size_factor == pytest.approx(4, rel=0.2)
+
+
+def test_updates_of_a_widened_model_keep_their_size_in_later_rounds():
+    rng = np.random.default_rng(0)
+    start = rng.normal(size=(200, 200)).astype(np.float32)
+
+    def step(arrays, _):
+        trained = arrays["w"] + 0.01 * rng.normal(size=start.shape)
+        return {"w": trained.astype(np.float32)}
+
+    nodes = LoopbackGrid(app_of(step), 2)
+    grid = CompressedGrid(nodes, "waterfill(ratio=0.05)", downlink=None)
+    FedAdam(fraction_evaluate=0.0).start(grid, record_of(w=start), 10)
+    sizes = [row["bytes_up"] / 2 for row in grid.ledger.rounds()]
+    assert sizes == pytest.approx([0.05 * start.nbytes] * 10, rel=0.04)

@@ -128,6 +128,14 @@ WITH_OWN_SIZES = ("dirichlet-by-class", "shards")
 NATURAL = "natural"
 #: No partitioning: each node of a deployment has a training set of its own.
 LOCAL = "local"
+#: The settings on which each partition depends.
+PARTITION_SETTINGS = {
+    "iid": ("size-skew",),
+    "dirichlet": ("alpha", "size-skew"),
+    "pathological": ("classes-per-client", "size-skew"),
+    "dirichlet-by-class": ("alpha",),
+    "shards": ("classes-per-client",),
+}
 
 
 def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:

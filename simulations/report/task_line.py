@@ -9,16 +9,8 @@ from typing import Any
 from fl_lowrank.compare.figure_text import describe_seeds
 from fl_lowrank.compare.phrases import format_count
 
+from ..data.partition import PARTITION_SETTINGS
 from .summary import Summary
-
-#: The settings on which each partition depends.
-_PARTITION_SETTINGS = {
-    "iid": ("size-skew",),
-    "dirichlet": ("alpha", "size-skew"),
-    "pathological": ("classes-per-client", "size-skew"),
-    "dirichlet-by-class": ("alpha",),
-    "shards": ("classes-per-client",),
-}
 
 
 def describe_task(
@@ -73,7 +65,7 @@ def _describe_partition(settings: Mapping[str, Any]) -> str:
     name = settings["partition"]
     values = ", ".join(
         f"{key.replace('-', ' ')} {settings[key]:g}"
-        for key in _PARTITION_SETTINGS.get(name, ())
+        for key in PARTITION_SETTINGS.get(name, ())
         if key in settings
     )
     return f"{name} partition ({values})" if values else f"{name} partition"

@@ -11,6 +11,7 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import names
 
 from ..config import Settings
+from ..data.partition import PARTITION_SETTINGS
 from ..settings.sources import is_source
 
 #: The settings that clients read from a message's config, in exactly this spelling.
@@ -18,9 +19,13 @@ _SENT_SETTINGS = frozenset(("lr", "proximal-mu"))
 _DECENTRALISED_SETTINGS = ("decentralised", "timeout", "out", "checkpoint")
 #: For each setting that only some choices use: the key of the choice, and its values.
 _USED_ONLY_WITH = {
-    "alpha": ("partition", ("dirichlet", "dirichlet-by-class")),
-    "size-skew": ("partition", ("iid", "dirichlet", "pathological")),
-    "classes-per-client": ("partition", ("pathological", "shards")),
+    **{
+        key: (
+            "partition",
+            tuple(x for x, own in PARTITION_SETTINGS.items() if key in own),
+        )
+        for key in ("alpha", "size-skew", "classes-per-client")
+    },
     "momentum": ("optimizer", ("sgd",)),
     "weight-decay": ("optimizer", ("sgd",)),
     "proximal-mu": ("strategy", ("fedprox",)),

@@ -60,7 +60,7 @@ def check_unclaimed(root: Path, folders: Collection[Path]) -> Claims:
 
     The caller must hold the planning lock.
     """
-    claims = {}
+    claims: dict[Path, Mapping[str, Any]] = {}
     for path in root.glob(f"{LOCK_PREFIX}*.json"):
         try:
             with _lock(path.with_suffix("")):  # succeeds if the command has ended

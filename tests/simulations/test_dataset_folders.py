@@ -41,6 +41,18 @@ def test_the_subfolder_precedes_the_top_and_the_cache(root):
         assert DATASETS["mnist"]().train_y.tolist() == [label]
 
 
+@pytest.mark.parametrize("name", ["mnist", "fashion-mnist"])
+def test_the_described_conversion_turns_the_pixels_into_the_samples(name, root):
+    files = build_idx_files([3])
+    write_files(root / name, files)
+    images = gzip.decompress(files["t10k-images-idx3-ubyte.gz"])
+    pixels = np.frombuffer(images, np.uint8, offset=16)
+    data = DATASETS[name]()
+    conversion = data.describe_preparation("converted")
+    expected = (pixels / conversion.divisor - conversion.mean) / conversion.std
+    np.testing.assert_allclose(data.test_x.numpy().ravel(), expected, atol=1e-5)
+
+
 def test_libsvm_files_may_be_at_the_top(root):
     write_files(root, {"phishing": ROWS})
     assert len(DATASETS["phishing"]().train_y) == 8

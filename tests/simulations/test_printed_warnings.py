@@ -6,7 +6,6 @@ import logging
 from pathlib import Path
 
 import pytest
-from flwr.common.logger import console_handler
 
 from simulations import server_app
 from simulations.runner.arguments import read_arguments
@@ -26,6 +25,7 @@ def list_warnings(simulate, monkeypatch, caplog):
         caplog.clear()
         with caplog.at_level(logging.WARNING, "flwr"):
             run_federated(grid, settings)
+        console_handler = logging.getLogger("flwr").handlers[0]
         with Path(settings.out, "log.txt").open("a", encoding="utf-8") as log:
             log.writelines(f"{console_handler.format(x)}\n" for x in caplog.records)
 

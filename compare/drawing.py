@@ -70,13 +70,15 @@ def draw_panels(
     colors: Mapping[str, str] | None = None,
     task: str = "",
     with_pdf: bool = False,
+    metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Draw a grid of panels; curves with the same name have the same style in each.
 
     ``size`` is the size of one panel in inches. The font size is 10 points. With
     ``nested``, each curve is thinner than the last, so that equal curves stay visible.
     ``colors`` is as in `choose_styles`. ``task`` is the line above the panels.
-    ``with_pdf`` also saves the figure as a PDF of the same name.
+    ``with_pdf`` also saves the figure as a PDF of the same name. ``metadata`` is
+    stored in the file at ``path``.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.curves))
     num_columns = min(len(panels), num_columns)
@@ -99,7 +101,7 @@ def draw_panels(
         axes.grid(alpha=0.3)
     write_task(figure, task)
     write_legend(figure, legend)
-    save_figure(figure, path, dpi)
+    save_figure(figure, path, dpi, metadata)
     if with_pdf:
         figure.set_layout_engine("none")  # reuse the layout, which is slow to compute
         save_figure(figure, path.with_suffix(".pdf"), dpi)

@@ -7,6 +7,7 @@ from pathlib import Path
 from .comparison import COMPARISON
 from .cross_device import CROSS_DEVICE
 from .deployment import OVERHEAD, SLOW_LINKS
+from .families_long import FAMILIES_ON_RAY
 from .fine_tuning import EXAMPLE, PRETRAINED
 from .first_messages import PRETRAINED_CNNS
 from .fresh_processes import FRESH_PROCESSES
@@ -42,6 +43,7 @@ BENCHMARKS = {
     "privacy": PRIVACY,
     "secure": SECURE,
     "tradeoff": SIMULATED_TRADEOFF,
+    "families-long": FAMILIES_ON_RAY,
     "whole-runs": WHOLE_RUNS,
     "overhead": OVERHEAD,
     "slow-links": SLOW_LINKS,

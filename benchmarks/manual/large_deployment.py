@@ -17,13 +17,12 @@ SETUPS = [
     for mbit in (100, None)
     for database in (True, False)
 ]
-#: The numbers of the rounds that are reported together.
-FIRST, LATER = (1,), (2, 3, 4)
+ROUNDS = 1, 2, 3, 4
 
 
 def measure(mbit: float | None, *, database: bool, compressed: bool) -> Figures:
     """Return the figures of each round; their names end in its number."""
-    setup = large_rounds.Setup(compressed, mbit, database, rounds=LATER[-1])
+    setup = large_rounds.Setup(compressed, mbit, database, rounds=ROUNDS[-1])
     with tempfile.TemporaryDirectory() as folder:
         rounds = large_rounds.measure(setup, Path(folder), read_shakespeare())
     return {
@@ -33,11 +32,9 @@ def measure(mbit: float | None, *, database: bool, compressed: bool) -> Figures:
     }
 
 
-def list_by_round(
-    results: Results, figure: str, rounds: tuple[int, ...], run: Settings
-) -> list[float]:
-    """Return a figure of some rounds of one run."""
-    return [results.average(f"{figure}_{number}", **run) for number in rounds]
+def list_by_round(results: Results, figure: str, run: Settings) -> list[float]:
+    """Return a figure of each round of one run."""
+    return [results.average(f"{figure}_{number}", **run) for number in ROUNDS]
 
 
 def describe_setup(setup: Settings) -> str:
@@ -46,15 +43,13 @@ def describe_setup(setup: Settings) -> str:
     return f"{link}, {'with a database' if setup['database'] else 'in memory'}"
 
 
-def _format_figures(
-    results: Results, rounds: tuple[int, ...], run: Settings
-) -> list[str]:
+def _format_figures(results: Results, run: Settings) -> list[str]:
     def join(figure: str, unit: float = 1.0) -> str:
-        values = list_by_round(results, figure, rounds, run)
+        values = list_by_round(results, figure, run)
         return ", ".join(f"{value / unit:.0f}" for value in values)
 
-    cpu_seconds = fmean(list_by_round(results, "superlink_seconds", rounds, run))
-    peak_bytes = max(list_by_round(results, "superlink_bytes", rounds, run))
+    cpu_seconds = fmean(list_by_round(results, "superlink_seconds", run))
+    peak_bytes = max(list_by_round(results, "superlink_bytes", run))
     return [
         join("seconds"),
         join("up", 1e6),
@@ -64,29 +59,24 @@ def _format_figures(
     ]
 
 
-def _tabulate_rounds(results: Results, title: str, rounds: tuple[int, ...]) -> str:
+def tabulate(results: Results) -> str:
+    """Return one row per run, with the seconds and megabytes of each round."""
     rows = []
     for run in pair_runs(SETUPS):
         labels = ("", "defaults")
         if not run["compressed"]:
             labels = (describe_setup(run), "plain Flower")
-        rows.append((*labels, *_format_figures(results, rounds, run)))
+        rows.append((*labels, *_format_figures(results, run)))
     headings = (
-        *(title, "Messages", "Seconds", "Uplink MB", "Downlink MB"),
+        *("Setup", "Messages", "Seconds by round", "Uplink MB", "Downlink MB"),
         *("SuperLink CPU time per round", "SuperLink peak RAM"),
     )
-    return format_table(headings, rows)
-
-
-def tabulate(results: Results) -> str:
-    """Return a table of the first round, and one of the later rounds."""
-    first = _tabulate_rounds(results, "Round 1", FIRST)
-    later = _tabulate_rounds(results, "Rounds 2 to 4", LATER)
     plain, compressed = (
-        results.average(f"loss_{LATER[-1]}", compressed=flag) for flag in (False, True)
+        results.average(f"loss_{ROUNDS[-1]}", compressed=flag) for flag in (False, True)
     )
     return (
-        f"{first}\n{later}\nThe last training loss is {plain:.3f} with plain Flower, "
+        f"{format_table(headings, rows)}\n"
+        f"The last training loss is {plain:.3f} with plain Flower, "
         f"and {compressed:.3f} with the defaults.\n"
     )
 

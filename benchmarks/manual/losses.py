@@ -34,6 +34,7 @@ class Scores(NamedTuple):
 
 
 SCORES = {
+    "families-long": Scores("#the-three-families", _BY_ROW),
     "whole-runs": Scores("#whole-runs", _BY_ROW),
     "comparison": Scores(
         "#why-not-something-simpler",
@@ -68,7 +69,7 @@ SCORES = {
     ),
     "privacy": Scores("#local-differential-privacy", _BY_FLAG, key="sensitivity"),
     "secure": Scores("#secure-aggregation", _BY_METHOD),
-    "tradeoff": Scores("guide/simulations.md#accuracy-against-bytes", _BY_ROW),
+    "tradeoff": Scores("#accuracy-against-bytes", _BY_ROW),
 }
 
 

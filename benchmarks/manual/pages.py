@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from .catalog import BENCHMARKS, load_results
+from .families_long import draw_curves
 from .picture import draw_comparison
 from .results import ROOT
 from .summary import SUMMARIES
@@ -13,11 +14,12 @@ from .tradeoff import draw_families
 PAGES = (
     ROOT / "README.md",
     ROOT / "docs" / "benchmarks.md",
-    *(ROOT / "docs" / "guide" / f"{name}.md" for name in ("limits", "simulations")),
+    ROOT / "docs" / "guide" / "limits.md",
 )
 #: The function that draws each picture. A file has the name of its benchmark.
 PICTURES = {
     ROOT / "docs" / "comparison.png": draw_comparison,
+    ROOT / "docs" / "families-long.png": draw_curves,
     ROOT / "docs" / "tradeoff.png": draw_families,
 }
 _BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
@@ -30,7 +32,8 @@ def fill_blocks(text: str) -> str:
     def generate(name: str) -> str:
         if name in SUMMARIES:
             return SUMMARIES[name](results)
-        table, minutes = BENCHMARKS[name].tabulate(results[name]), results[name].minutes
+        table = BENCHMARKS[name].tabulate(results[name])
+        minutes = results[name].count_minutes()
         command = f"`python -m benchmarks {name} --renew`"
         return f"{table}\nCommand: {command} (runs of {minutes:.0f} min in total).\n"
 

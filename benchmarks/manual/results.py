@@ -107,13 +107,11 @@ class Results:
 
     def select(self, figure: str, **settings: object) -> list[float]:
         """Return a figure of all runs with these settings, in the order of the runs."""
-        runs = (r for r in self._runs if r["settings"].items() >= settings.items())
-        return [run["figures"][figure] for run in runs]
+        return [run["figures"][figure] for run in self._find_runs(settings)]
 
     def list_values(self, key: str, settings: Settings) -> list[Any]:
         """Return a setting's distinct values among the runs with these settings."""
-        runs = (r["settings"] for r in self._runs)
-        values = (run.get(key) for run in runs if run.items() >= settings.items())
+        values = (run["settings"].get(key) for run in self._find_runs(settings))
         return list(dict.fromkeys(values))
 
     def average(self, figure: str, **settings: object) -> float:
@@ -166,10 +164,12 @@ class Results:
         directions = ("up",), ("down",), ("up", "down")
         return [f"{self.compute_ratio(*x, **settings):.0f}{TIMES}" for x in directions]
 
-    @property
-    def minutes(self) -> float:
-        """The total duration of the runs."""
-        return sum(run["minutes"] for run in self._runs)
+    def count_minutes(self, **settings: object) -> float:
+        """Return the total duration of the runs with these settings."""
+        return sum(run["minutes"] for run in self._find_runs(settings))
+
+    def _find_runs(self, settings: Settings) -> list[dict[str, Any]]:
+        return [x for x in self._runs if x["settings"].items() >= settings.items()]
 
 
 def pair_runs(runs: Iterable[Settings]) -> list[Settings]:

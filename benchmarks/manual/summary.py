@@ -10,6 +10,7 @@ from ..tasks.fleet_tasks import SAMPLED_TASKS
 from . import (
     cross_device,
     deployment,
+    families_long,
     fine_tuning,
     fresh_processes,
     large_training,
@@ -22,22 +23,11 @@ from . import (
     whole_runs,
 )
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
-from .losses import MAX_POINTS_LOST, summarize_losses
+from .losses import MAX_POINTS_LOST, SCORES, list_losses, summarize_losses
 from .results import TIMES, Results, Settings, format_table
 
-#: A SuperNode polls this often, so a smaller difference between rounds may be chance.
-_POLLING_SECONDS = 3.0
+_LOSSES = "where-the-default-loses-accuracy"
 _HEADER = "Federation", "Total ratio", "Quality against plain Flower"
-#: The README's rows: five common cases, and the two with the worst losses.
-_HIGHLIGHTS = (
-    "sites",
-    "fine-tuning",
-    "sampled",
-    "fleet",
-    "short run",
-    "sensitive",
-    "float32",
-)
 
 
 def _link(title: str, section: str, folder: str = "docs/") -> str:
@@ -130,76 +120,66 @@ def _describe_secure(runs: Results, title: str) -> list[str]:
     )
 
 
-def _build_rows(results: Mapping[str, Results], folder: str) -> dict[str, list[str]]:
-    """Return a row for each kind of federation, with links to pages in ``folder``."""
-    link = partial(_link, folder=folder)
-    return {
-        "sites": _describe_large_models(
+def summarize_results(results: Mapping[str, Results]) -> str:
+    """Return the total ratio and the difference in quality, by kind of federation."""
+    link = partial(_link, folder="")
+    rows = [
+        _describe_large_models(
             results["large-training"],
             link("A few sites", "training-large-models")
             + ": networks of 1 to 5 million weights",
         ),
-        "embedding": _describe_embedding(results["large-training"]),
-        "fine-tuning": _describe_fine_tuning(
+        _describe_embedding(results["large-training"]),
+        _describe_fine_tuning(
             results["pretrained"],
             link("Fine-tuning", "pretrained-models") + ": 22 million weights, 4 rounds",
             fine_tuning.DOWNLOADING,
         ),
-        "initial arrays": _describe_fine_tuning(
+        _describe_fine_tuning(
             results["pretrained"],
             "The same, with `initial_arrays`",
             fine_tuning.LOADING,
         ),
-        "sampled": _describe_default(
+        _describe_default(
             results["sampled"],
             link("Sampled clients", "sampled-clients") + ": four per round",
             SAMPLED_TASKS,
         ),
-        "fleet": _describe_default(
+        _describe_default(
             results["cross-device"],
             link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients",
             cross_device.MAIN_TASKS,
         ),
-        "short run": _describe_short_runs(
+        _describe_short_runs(
             results["short-runs"],
             link("A short run", "short-runs") + ": small models, 5 rounds",
         ),
-        "sensitive": _describe_sensitive(
+        _describe_sensitive(
             results["precise"],
             link("Tasks that need high precision", "the-precise-preset"),
             "default",
         ),
-        "precise": _describe_sensitive(
+        _describe_sensitive(
             results["precise"], 'The same, with `preset="precise"`', "precise"
         ),
-        "float64": _describe_default(
+        _describe_default(
             results["tables"],
             link("Unstandardized tabular data", "models-on-tables")
             + ": small float64 models",
             tables.FLOAT64_TASKS,
         ),
-        "float32": _describe_default(
+        _describe_default(
             results["tables"],
             link("Unstandardized tabular data", "models-on-tables") + ": an MLP",
             tables.FLOAT32_TASKS,
         ),
-        "secure": _describe_secure(
+        _describe_secure(
             results["secure"],
             link("Secure aggregation", "secure-aggregation")
             + ", against plain SecAgg+",
         ),
-    }
-
-
-def summarize_results(results: Mapping[str, Results]) -> str:
-    """Return the total ratio and the difference in quality, by kind of federation."""
-    return format_table(_HEADER, list(_build_rows(results, "").values()))
-
-
-def summarize_highlights(results: Mapping[str, Results]) -> str:
-    """Return the rows of the summary that the README shows."""
-    rows = _build_rows(results, "docs/")
-    return format_table(_HEADER, [rows[name] for name in _HIGHLIGHTS])
+    ]
+    return format_table(_HEADER, rows)
 
 
 def list_typical_results(
@@ -229,42 +209,66 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
     ratios = [ratio for ratio, gap in typical if -gap <= MAX_POINTS_LOST]
     return (
         "fl-lowrank compresses federated learning with [Flower](https://flower.ai). "
-        "Neural networks [typically](#results) train with "
+        "Neural networks [typically](docs/benchmarks.md#summary) train with "
         f"**{_format_range(ratios, '.0f', TIMES)} "
         f"less traffic**, within {MAX_POINTS_LOST} percentage "
-        "points of their uncompressed accuracy.\n"
+        "points of their uncompressed accuracy. "
+        f"{_link('Some apps lose more', _LOSSES)}.\n"
     )
+
+
+def summarize_families(results: Mapping[str, Results]) -> str:
+    """Return the README's table of the three families."""
+    headings = "Method", "Accuracy", "Total ratio"
+    return families_long.tabulate(results["families-long"], headings)
+
+
+def summarize_default(results: Mapping[str, Results]) -> str:
+    """Return the README's table of the default on two well-known tasks."""
+    rows = []
+    for title, name, task, sizes in (
+        ("`niid-bench`", "whole-runs", "niid-bench", "bytes"),
+        ("CIFAR-10", "comparison", "cifar10", "megabytes"),
+    ):
+        runs, scores = results[name], SCORES[name]
+        own, plain = ({"task": task, **side} for side in scores.sides)
+        rows.append(
+            [
+                _link(title, scores.link.removeprefix("#")),
+                _format_range(runs.list_values("seed", own), "d"),
+                *(f"{runs.average(scores.figure, **x):.1f}%" for x in (plain, own)),
+                f"{runs.divide([sizes], plain, own):.0f}{TIMES}",
+            ]
+        )
+    headings = "Task", "Seeds", "Uncompressed", "Default", "Total ratio"
+    return format_table(headings, rows)
 
 
 def summarize_round_times(results: Mapping[str, Results]) -> str:
-    """Return a paragraph with all round times that include real process starts."""
-    links = []
-    for up, down in deployment.LINKS:
-        plain, own = results["slow-links"].select("seconds", mbit_up=up)
-        times = f"**{own:.0f} s instead of {plain:.0f} s**"
-        if abs(own - plain) < _POLLING_SECONDS:
-            times = "about equal time"
-        links.append(f"{times} at {up}/{down} Mbit/s")
-    added = results["fresh-processes"].subtract_plain("seconds")
-    deployed_round = _link("deployed round", "slow-links")
-    longer = f"{_format_range(added, '.0f')} s longer"
+    """Return the README's sentence on a round's duration on the slowest link."""
+    up, down = min(deployment.LINKS)
+    plain, own = results["slow-links"].select("seconds", mbit_up=up)
     return (
-        f"In single runs with real processes, a CNN's {deployed_round} "
-        f"takes {links[0]} (up/down), and {links[1]}. Small models on unlimited links "
-        f"take {_link(longer, 'a-new-process-for-each-message')} than with plain "
-        "Flower.\n"
+        f"At {up}/{down} Mbit/s (up/down), a CNN's "
+        f"{_link('deployed round', 'slow-links')} took **{own:.0f} s instead of "
+        f"{plain:.0f} s** in one run. On fast links, small models take longer.\n"
     )
 
 
-def _format_cpu_factors(results: Mapping[str, Results]) -> str:
-    return _format_range(training.list_cpu_factors(results["training"]), ".1f")
-
-
-def summarize_cpu_time(results: Mapping[str, Results]) -> str:
-    """Return the README's sentence on the CPU time."""
+def summarize_main_costs(results: Mapping[str, Results]) -> str:
+    """Return the README's items on the worst loss of accuracy, and on the CPU time."""
+    worst = -min(map(fmean, list_losses(results).values()))
+    brief = _format_range(training.list_cpu_factors(results["training"]), ".1f")
+    own, plain = (
+        results["whole-runs"].count_minutes(task="niid-bench", **side)
+        for side in SCORES["whole-runs"].sides
+    )
     return (
-        f"If clients train only briefly, a run takes **{_format_cpu_factors(results)} "
-        "times** plain Flower's [CPU time](docs/guide/limits.md#costs).\n"
+        f"- The default's {_link('worst measured loss', _LOSSES)} is "
+        f"**{worst:.2f} points**, on unstandardized tabular data.\n"
+        f"- With brief local training, a run takes **{brief} times** the uncompressed "
+        f"{_link('CPU time', 'accuracy-and-traffic')}; `niid-bench` takes "
+        f"{own / plain:.2f} times as long.\n"
     )
 
 
@@ -276,11 +280,10 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
     )
     cpu_time = _link("CPU time", "accuracy-and-traffic", "../")
     return (
-        f"- {cpu_time}: {_format_cpu_factors(results)} times that of plain "
-        "Flower, if clients train only briefly.\n"
-        f"- {_link('RAM', 'ram-and-cpu-time', '../')}: with GPT-2, "
-        f"{server:.0%} of plain "
-        f"Flower's on the server, and {client:.0%} on a client.\n"
+        f"- {cpu_time}: several times that of plain Flower, if clients train only "
+        "briefly.\n"
+        f"- {_link('RAM', 'ram-and-cpu-time', '../')}: with GPT-2, {server:.0%} of "
+        f"plain Flower's on the server, and {client:.0%} on a client.\n"
         f"- {_describe_import_cost(results['fresh-processes'])}\n"
     )
 
@@ -304,10 +307,10 @@ def _describe_import_cost(runs: Results) -> str:
 SUMMARIES = {
     "summary": summarize_results,
     "losses": summarize_losses,
-    "whole-run-highlights": whole_runs.summarize_whole_runs,
-    "highlights": summarize_highlights,
+    "family-highlights": summarize_families,
+    "default-highlights": summarize_default,
     "typical-saving": summarize_typical_saving,
     "round-times": summarize_round_times,
-    "cpu-time": summarize_cpu_time,
+    "main-costs": summarize_main_costs,
     "costs": summarize_costs,
 }

@@ -39,11 +39,13 @@ def describe(setting: str, seed: int, **overrides: str) -> Setup:
     return Setup(overrides, has_absences=True)
 
 
-def _list_gaps(results: Results, setting: str) -> list[float]:
+def list_gaps(results: Results, setting: str) -> list[float]:
+    """Return a setting's accuracy minus the uncompressed one, by seed."""
     return results.subtract("accuracy", {"setting": setting}, {"setting": BASELINE})
 
 
-def _format_ratios(results: Results, setting: str) -> Iterator[str]:
+def format_ratios(results: Results, setting: str) -> Iterator[str]:
+    """Yield a setting's uplink ratio, and then its total ratio."""
     for sizes in ("up",), ("up", "down"):
         ratio = results.divide(sizes, {"setting": BASELINE}, {"setting": setting})
         yield f"{ratio:.0f}{TIMES}"
@@ -54,7 +56,7 @@ def tabulate(results: Results) -> str:
     accuracy = results.average("accuracy", setting=BASELINE)
     title = f"Setting ({BASELINE}: {accuracy:.1f}%)"
     rows = (
-        [x, format_mean(_list_gaps(results, x), "+.2f"), *_format_ratios(results, x)]
+        [x, format_mean(list_gaps(results, x), "+.2f"), *format_ratios(results, x)]
         for x in SIZES
     )
     return format_table((title, "Difference (pp)", "Uplink ratio", "Total ratio"), rows)
@@ -64,7 +66,7 @@ def draw_families(results: Results, path: Path) -> None:
     """Draw the stored runs as the simulations' report does, and add their digest."""
     lines: dict[str, list[Point]] = {}
     for setting, size in SIZES.items():
-        gaps = _list_gaps(results, setting)
+        gaps = list_gaps(results, setting)
         megabytes = results.average("up", setting=setting) / 1e6
         point = Point(size.label, megabytes, fmean(gaps), compute_standard_error(gaps))
         lines.setdefault(size.family, []).append(point)

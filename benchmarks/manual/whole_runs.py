@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from simulations.experiments import EXPERIMENTS
 
 from .policy import Setup
@@ -19,10 +17,10 @@ from .results import (
 from .simulating import simulate_run
 
 _BASELINE, _DEFAULT = "uncompressed", "default"
-#: Each experiment's title in the README, and its measured rows and seeds.
+#: The measured rows and seeds of each experiment.
 TASKS = {
-    "niid-bench": ("Fashion-MNIST, 10 clients", (_BASELINE, _DEFAULT), SEEDS[:1]),
-    "cifar": ("a small CNN, 100 clients", (_BASELINE, _DEFAULT, "compact"), SEEDS[:3]),
+    "niid-bench": ((_BASELINE, _DEFAULT), SEEDS[:1]),
+    "cifar": ((_BASELINE, _DEFAULT, "compact"), SEEDS[:3]),
 }
 
 
@@ -64,7 +62,7 @@ def _format_figures(results: Results, task: str, setting: str) -> list[str]:
 def tabulate(results: Results) -> str:
     """Return one line for each row of each experiment."""
     rows = []
-    for task, (_, settings, _) in TASKS.items():
+    for task, (settings, _) in TASKS.items():
         for setting in settings:
             ratio, gaps = compare_row(results, task, setting)
             gap = "" if setting == _BASELINE else format_mean(gaps, "+.2f")
@@ -74,27 +72,11 @@ def tabulate(results: Results) -> str:
     return format_table((*headings, "Traffic", "Total ratio", "Difference (pp)"), rows)
 
 
-def summarize_whole_runs(results: Mapping[str, Results]) -> str:
-    """Return the README's sentence on each experiment."""
-    text = ""
-    for task, (title, _, _) in TASKS.items():
-        own, plain = (
-            _format_figures(results["whole-runs"], task, x)
-            for x in (_DEFAULT, _BASELINE)
-        )
-        text += (
-            f"- [`fl-lowrank simulate {task}`](docs/benchmarks.md#whole-runs) "
-            f"({title}): **{own[0]} accuracy with {own[-1]}**; uncompressed, "
-            f"{plain[0]} with {plain[-1]}.\n"
-        )
-    return text
-
-
 WHOLE_RUNS = Benchmark(
     measure,
     [
         {"task": task, "setting": setting, "seed": seed}
-        for task, (_, settings, seeds) in TASKS.items()
+        for task, (settings, seeds) in TASKS.items()
         for seed in seeds
         for setting in settings
     ],

@@ -55,7 +55,7 @@ def test_runs_are_paired_whatever_order_they_end_in(tmp_path: Path) -> None:
     results = Results(path, benchmark)
     results.add(runs[2], {"up": 300.0}, 0.5)
     assert results.subtract_plain("up") == [-90.0, -270.0]
-    assert (results.compute_ratio("up"), results.minutes) == (10.0, 2.0)
+    assert (results.compute_ratio("up"), results.count_minutes()) == (10.0, 2.0)
     assert Results(path, Benchmark(dict, runs[:2], str)).select("up") == [100.0, 10.0]
 
 

@@ -82,9 +82,9 @@ def measure_ratios(app, strategy):
     return plain_up / up, plain_total / total
 
 
-def read_lowest_ratio(page, row):
-    """Return the lowest total ratio in a row of a page's summary."""
-    return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", page)[1])
+def read_lowest_ratio(row):
+    """Return the lowest total ratio in a row of the benchmarks' summary."""
+    return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", BENCHMARKS)[1])
 
 
 def test_the_readme_is_short():
@@ -95,7 +95,7 @@ def test_the_readme_is_short():
 def test_each_printed_setting_saves_what_the_readme_claims():
     names = run_two_lines()
     _, default = measure_ratios(names["app"], names["strategy"])
-    assert default >= read_lowest_ratio(README, "A short run")
+    assert default >= read_lowest_ratio("A short run")
 
     found = []
     for statement in ast.parse(CHOICES).body:
@@ -109,9 +109,7 @@ def test_each_printed_setting_saves_what_the_readme_claims():
             app = ClientApp(mods=[CompressionMod(gradient=gradient)])
         found.append(measure_ratios(app, eval(code, names)))
     (_, precise), (_, compact), *families = found
-    assert (
-        read_lowest_ratio(BENCHMARKS, 'preset="precise"') <= precise < default < compact
-    )
+    assert read_lowest_ratio('preset="precise"') <= precise < default < compact
     assert len(families) == 3
     assert all(uplink > 10 for uplink, _ in families)
 
@@ -131,3 +129,9 @@ def test_the_opening_links_to_each_task_that_misses_its_bound():
     assert covered == losses.SCORES.keys()
     for path in FOLDER.iterdir():
         assert path.stem in covered or '"accuracy"' not in path.read_text("utf-8")
+
+
+def test_the_worst_loss_is_on_the_data_that_the_readme_names():
+    results = {name: catalog.load_results(name) for name in catalog.BENCHMARKS}
+    benchmark, _ = next(iter(losses.list_losses(results)))
+    assert benchmark == "tables"

@@ -1,0 +1,106 @@
+"""The runs of ``fl-lowrank simulate families-long`` on Ray, and the README's figure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+
+from fl_lowrank.compare import drawing
+from simulations.experiments.families import FAMILIES_LONG
+from simulations.report.task_line import describe_task
+
+from .picture import DIGEST_KEY, compute_digest
+from .results import (
+    SEEDS,
+    Benchmark,
+    Figures,
+    Results,
+    format_mean,
+    format_table,
+)
+from .simulating import simulate_run
+from .tradeoff import describe, format_ratios, list_gaps
+
+_SEEDS = SEEDS[:3]
+_BASELINE = "uncompressed"
+
+
+def measure(setting: str, seed: int, **overrides: str) -> Figures:
+    """Return a run's results, and its accuracy and traffic at each evaluation."""
+    summary = simulate_run(FAMILIES_LONG, setting, on_ray=True, seed=seed, **overrides)
+    figures = {
+        "accuracy": 100.0 * summary.last_accuracy,
+        "loss": summary.loss[-1],
+        "up": summary.bytes_up,
+        "down": summary.bytes_down,
+        "seconds": summary.wall_seconds,
+    }
+    curve = summary.evaluated_rounds, summary.accuracy, summary.megabytes_sent
+    for number, accuracy, megabytes in zip(*curve, strict=True):
+        figures[f"accuracy {number}"] = 100.0 * accuracy
+        figures[f"megabytes {number}"] = megabytes
+    return figures
+
+
+def _format_row(results: Results, setting: str) -> dict[str, str]:
+    """Return the cells of a setting's row, by heading."""
+    accuracy, loss, up, down = (
+        results.average(name, setting=setting)
+        for name in ("accuracy", "loss", "up", "down")
+    )
+    gap = format_mean(list_gaps(results, setting), "+.2f")
+    uplink_ratio, total_ratio = format_ratios(results, setting)
+    return {
+        "Method": setting,
+        "Accuracy": f"{accuracy:.2f}%",
+        "Difference (pp)": "" if setting == _BASELINE else gap,
+        "Final test loss": f"{loss:.3f}",
+        "Traffic": f"{(up + down) / 1e6:.1f} MB",
+        "Uplink ratio": uplink_ratio,
+        "Total ratio": total_ratio,
+        "Wall time": f"{median(results.select('seconds', setting=setting)):.0f} s",
+    }
+
+
+def tabulate(results: Results, headings: Sequence[str] = ()) -> str:
+    """Return one row per setting, with the named columns or with all."""
+    rows = [_format_row(results, setting) for setting in FAMILIES_LONG.settings]
+    headings = headings or list(rows[0])
+    return format_table(headings, ([row[x] for x in headings] for row in rows))
+
+
+def draw_curves(results: Results, path: Path) -> None:
+    """Draw each setting's mean accuracy against its total traffic."""
+    run = FAMILIES_LONG.runs({}, None)[0]
+    step = run.settings.evaluate_every
+    rounds = range(step, run.settings.num_rounds + 1, step)
+    curves = {}
+    for setting in FAMILIES_LONG.settings:
+        megabytes, accuracy = (
+            [results.average(f"{name} {number}", setting=setting) for number in rounds]
+            for name in ("megabytes", "accuracy")
+        )
+        curves[setting] = drawing.Curve(megabytes, accuracy)
+    labels = "Uplink + downlink traffic (MB, log scale)", "Test accuracy (%)"
+    drawing.draw_panels(
+        path,
+        [drawing.Panel(*labels, curves, log="x")],
+        size=(8.5, 4.5),
+        colors={_BASELINE: drawing.BASELINE_COLOR, "default": drawing.DEFAULT_COLOR},
+        task=describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS),
+        metadata={DIGEST_KEY: compute_digest(results, "accuracy", "up", "down")},
+    )
+
+
+FAMILIES_ON_RAY = Benchmark(
+    measure,
+    [
+        {"setting": setting, "seed": seed, **overrides}
+        for seed in _SEEDS
+        for setting, overrides in FAMILIES_LONG.settings.items()
+    ],
+    tabulate,
+    needs_idle_machine=True,
+    describe=describe,
+)

@@ -42,6 +42,7 @@ def _run(arguments: DecentralisedArguments, console: Console) -> None:
     requested = [_request_run(run) for run in runs]
     folders = {run.folder for run in requested}
     start = time.monotonic()
+    prepare_datasets(x.settings["dataset"] for x in requested if not x.is_complete())
     with ExitStack() as stack:
         with lock_planning(root):
             claims = check_unclaimed(root, folders)
@@ -50,7 +51,6 @@ def _run(arguments: DecentralisedArguments, console: Console) -> None:
             plan = plan_runs(requested, root, existing, arguments.compared)
             queue = stack.enter_context(apply_plan(plan, runs, root, announce))
         announce(_describe_runs(arguments))
-        prepare_datasets(run.dataset for run in queue.runs.values())
         devices = {run.device for run in queue.runs.values()} - {"cpu"}
         # A name such as cuda:1 must keep its meaning, so then no GPU is hidden.
         if devices in ({"auto"}, {"cuda"}):

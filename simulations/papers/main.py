@@ -56,6 +56,12 @@ def _run(argv: Sequence[str] | None, console: Console) -> None:
         if found.short:
             settings |= study.short
         out = Path(found.out)
+        measured = Measured(results_file(out, found.paper))
+        prepare_datasets(
+            setting.dataset
+            for key, setting in settings.items()
+            if setting.dataset is not None and key not in measured
+        )
         with _claim_results(found.paper, out), use_usable_gpus("auto"):
             _measure(found.paper, settings, out, console)
 
@@ -87,7 +93,6 @@ def _measure(name: str, settings: Settings, out: Path, console: Console) -> None
         console.print(
             f"{known} of {len(settings)} settings are already measured in {out}."
         )
-    prepare_datasets(x.dataset for x in left.values() if x.dataset is not None)
     torch.set_num_threads(1)  # the tensors are small
     for number, (key, setting) in enumerate(left.items(), 1):
         console.print(f"{number} of {len(left)}: {key}")

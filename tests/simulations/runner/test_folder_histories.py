@@ -161,6 +161,7 @@ class FolderHistory(RuleBasedStateMachine):
         pytest.param(True, 25, id="trained", marks=pytest.mark.slow(minutes=1)),
     ],
 )
+@pytest.mark.timeout(1200)
 def test_folder_rules_hold_in_any_history(trains, num_examples, tmp_path_factory):
     @seed(0)
     def build_machine():

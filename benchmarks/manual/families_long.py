@@ -8,6 +8,7 @@ from statistics import median
 
 from fl_lowrank.compare import drawing
 from simulations.experiments.families import FAMILIES_LONG
+from simulations.experiments.tradeoff import BASELINE
 from simulations.report.task_line import describe_task
 
 from .picture import DIGEST_KEY, compute_digest
@@ -23,7 +24,6 @@ from .simulating import simulate_run
 from .tradeoff import describe, format_ratios, list_gaps
 
 _SEEDS = SEEDS[:3]
-_BASELINE = "uncompressed"
 
 
 def measure(setting: str, seed: int, **overrides: str) -> Figures:
@@ -54,7 +54,7 @@ def _format_row(results: Results, setting: str) -> dict[str, str]:
     return {
         "Method": setting,
         "Accuracy": f"{accuracy:.2f}%",
-        "Difference (pp)": "" if setting == _BASELINE else gap,
+        "Difference (pp)": "" if setting == BASELINE else gap,
         "Final test loss": f"{loss:.3f}",
         "Traffic": f"{(up + down) / 1e6:.1f} MB",
         "Uplink ratio": uplink_ratio,
@@ -87,7 +87,7 @@ def draw_curves(results: Results, path: Path) -> None:
         path,
         [drawing.Panel(*labels, curves, log="x")],
         size=(8.5, 4.5),
-        colors={_BASELINE: drawing.BASELINE_COLOR, "default": drawing.DEFAULT_COLOR},
+        colors={BASELINE: drawing.BASELINE_COLOR, "default": drawing.DEFAULT_COLOR},
         task=describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS),
         metadata={DIGEST_KEY: compute_digest(results, "accuracy", "up", "down")},
     )

@@ -138,6 +138,11 @@ PARTITION_SETTINGS = {
 }
 
 
+def list_partitions_using(key: str) -> tuple[str, ...]:
+    """Return the partitions that depend on a setting."""
+    return tuple(name for name, keys in PARTITION_SETTINGS.items() if key in keys)
+
+
 def partition_dataset(how: Partitioning, num_clients: int) -> tuple[Indices, ...]:
     """Split a dataset's training samples among the clients.
 

@@ -11,7 +11,7 @@ from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import names
 
 from ..config import Settings
-from ..data.partition import PARTITION_SETTINGS
+from ..data.partition import list_partitions_using
 from ..settings.sources import is_source
 
 #: The settings that clients read from a message's config, in exactly this spelling.
@@ -19,13 +19,9 @@ _SENT_SETTINGS = frozenset(("lr", "proximal-mu"))
 _DECENTRALISED_SETTINGS = ("decentralised", "timeout", "out", "checkpoint")
 #: For each setting that only some choices use: the key of the choice, and its values.
 _USED_ONLY_WITH = {
-    **{
-        key: (
-            "partition",
-            tuple(x for x, own in PARTITION_SETTINGS.items() if key in own),
-        )
-        for key in ("alpha", "size-skew", "classes-per-client")
-    },
+    "alpha": ("partition", list_partitions_using("alpha")),
+    "size-skew": ("partition", list_partitions_using("size-skew")),
+    "classes-per-client": ("partition", list_partitions_using("classes-per-client")),
     "momentum": ("optimizer", ("sgd",)),
     "weight-decay": ("optimizer", ("sgd",)),
     "proximal-mu": ("strategy", ("fedprox",)),

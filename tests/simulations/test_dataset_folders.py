@@ -44,9 +44,10 @@ def test_the_subfolder_precedes_the_top_and_the_cache(root):
 @pytest.mark.parametrize("name", ["mnist", "fashion-mnist"])
 def test_the_described_conversion_turns_the_pixels_into_the_samples(name, root):
     files = build_idx_files([3])
+    images, pixels = "t10k-images-idx3-ubyte.gz", np.arange(784).astype(np.uint8)
+    header = gzip.decompress(files[images])[:16]
+    files[images] = gzip.compress(header + pixels.tobytes())
     write_files(root / name, files)
-    images = gzip.decompress(files["t10k-images-idx3-ubyte.gz"])
-    pixels = np.frombuffer(images, np.uint8, offset=16)
     data = DATASETS[name]()
     conversion = data.describe_preparation("converted")
     expected = (pixels / conversion.divisor - conversion.mean) / conversion.std

@@ -155,8 +155,9 @@ def test_only_numbers_are_stored_and_as_those_of_python():
     assert stored == '{"evaluate_metrics": {"a": 0.5, "b": [1], "c": [1.0]}}'
 
 
-def test_the_virtual_clock_continues_after_a_resume(tmp_path):
-    settings = replace(SMALL, client_speed=5.0)
+@pytest.mark.parametrize("uplink", UPLINKS)
+def test_the_virtual_clock_continues_after_a_resume(uplink, tmp_path):
+    settings = replace(SMALL, client_speed=5.0, uplink=uplink)
     whole = [line["hours"] for line in train(tmp_path / "whole", settings)]
     train(tmp_path / "a", settings, num_rounds=2)
     hours = [line["hours"] for line in train(tmp_path / "a", settings)]

@@ -186,12 +186,12 @@ class Compressed(ForwardedAttributes, Strategy):
         no rule of ``uplink`` names. In the legacy API, list indices; -1 is the last.
         ``max_norm`` does not check these arrays.
     personal : str, int or sequence
-        The sure way to keep an array private is to leave it out of the client's reply.
-        This setting is for arrays that stay in the reply, but that each client keeps
-        for itself (personalization), such as a classification head. They are selected
-        as in ``exact``, and the server's copies stay unchanged. Their updates are not
-        sent if the reply keeps the received record key, and either the received names
-        or the whole list in its order. Other replies can disclose them.
+        Arrays that each client keeps for itself, such as a classification head; the
+        sure way to keep an array private is to leave it out of the client's reply.
+        This setting is for arrays that stay in the reply. They are selected as in
+        ``exact``, and the server's copies stay unchanged. Their updates are not sent if
+        the reply keeps the received record key, and either the received names or the
+        whole list in its order. Other replies can disclose them.
     scale_key : str
         The key of the clients' learning rate in the train config. Residuals are stored
         divided by the learning rate, so that it may change between rounds. In the

@@ -48,6 +48,13 @@ def test_links_resolve(path: Path) -> None:
             assert anchor in there, f"{link}: no such heading, found {sorted(there)}"
 
 
+def test_no_paragraph_continues_a_table() -> None:
+    """Without a blank line, Markdown shows a paragraph's lines as further rows."""
+    for path in DOCUMENTS:
+        text = _CODE.sub("", path.read_text(encoding="utf-8"))
+        assert not re.findall(r"^\|.*\n(?!\||<!--)(.+)", text, re.MULTILINE), path
+
+
 def test_the_index_lists_every_page() -> None:
     listed = _LINK.findall((ROOT / "docs" / "index.md").read_text(encoding="utf-8"))
     docs = ROOT / "docs"

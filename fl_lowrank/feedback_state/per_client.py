@@ -62,7 +62,8 @@ class PerClientFeedbackState(AggregatedFeedbackState):
         if gone:
             text = (
                 "Compressed: the server's copies of the state of %s clients are "
-                "missing, so the error-feedback state of all clients is reset"
+                "missing, so the error-feedback state of all clients is reset; keep "
+                "memory_dir together with its checkpoint"
             )
             log(WARNING, text, len(gone))
             self.reset()

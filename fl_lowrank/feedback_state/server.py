@@ -401,7 +401,8 @@ class AggregatedFeedbackState(ServerFeedbackState):
         if ratios and max(ratios) > _MAX_WEIGHT_IMBALANCE * min(ratios):
             text = (
                 "%s: the clients' numbers of examples have changed, so the "
-                "error-feedback state of all clients is reset"
+                "error-feedback state of all clients is reset; if the clients' data "
+                'change often, use feedback="ef"'
             )
             log(WARNING, text, "Compressed")
             self.reset()

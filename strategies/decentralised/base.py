@@ -321,7 +321,8 @@ class Decentralised(Clocked):
         if not result.arrays:
             text = (
                 "%s: no node sent its model for evaluation, so the result is the "
-                "average of the server's public copies"
+                "average of the server's public copies; check that the ClientApp has "
+                "an @app.evaluate() function, and that the clients are running"
             )
             log(WARNING, text, self.name)
             copies = [relay.copy_of(vertex) for vertex in range(len(relay.clients))]

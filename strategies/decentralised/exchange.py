@@ -114,7 +114,10 @@ class RelayExchange:
             else:
                 unmatched.append(key)
         if unmatched != self._unmatched_clients:
-            text = "%s: connected nodes without a matching partition-id: %s"
+            text = (
+                "%s: connected nodes without a matching partition-id: %s; each vertex "
+                "needs a node with the vertex's number as its partition-id"
+            )
             log(WARNING, text, self._who, ", ".join(unmatched) or "none")
         self._unmatched_clients = unmatched
         return dict(sorted(found.items()))
@@ -185,7 +188,9 @@ class RelayExchange:
             return None
         if reply is None:
             text = (
-                "%s: partition-%s has lost its model and restarts from its public copy"
+                "%s: partition-%s has lost its model and restarts from its public "
+                "copy; give that client a persistent state folder, with "
+                "FL_LOWRANK_MEMORY_DIR"
             )
             log(WARNING, text, self._who, vertex)
         return reply

@@ -113,10 +113,17 @@ def _collect_garbage_rarely() -> None:
     """
     restore = functools.partial(gc.set_threshold, *gc.get_threshold())
     gc.set_threshold(100_000)
+    atexit.register(_unfreeze_for_triton)  # exit handlers run in reverse order
     atexit.register(gc.freeze)
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(after_in_child=gc.freeze)
         os.register_at_fork(after_in_child=restore)
+
+
+def _unfreeze_for_triton() -> None:
+    """Keep Triton, which torchvision imports, from listing frozen objects as leaks."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 def _run_hidden_module() -> None:

@@ -113,6 +113,15 @@ def test_the_model_is_evaluated_every_few_rounds(tmp_path: Path) -> None:
     assert list(result.evaluate_metrics_serverapp) == evaluated
 
 
+def _omit_times(entry: dict[str, Any]) -> dict[str, Any]:
+    """Return a round without its durations, also in the strategy's own metrics."""
+    return {
+        key: _omit_times(value) if isinstance(value, dict) else value
+        for key, value in entry.items()
+        if "seconds" not in key
+    }
+
+
 @pytest.mark.slow
 def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     def run(name: str, num_rounds: int) -> list[dict[str, Any]]:
@@ -124,10 +133,8 @@ def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     assert [entry["round"] for entry in rounds] == [0, 1, 2, 3]
     # Only round 3 may differ, since loopback clients lose their state between runs.
     assert rounds[2].pop("num_lost_states") == 4
-    assert rounds[:3] == [
-        entry | {key: value for key, value in mine.items() if "seconds" in key}
-        for entry, mine in zip(run("whole", 3)[:3], rounds, strict=False)
-    ]
+    for resumed, whole in zip(rounds[:3], run("whole", 3)[:3], strict=True):
+        assert _omit_times(resumed) == _omit_times(whole)
 
 
 @pytest.mark.slow

@@ -428,6 +428,37 @@ def test_weights_that_collapse_at_once_keep_their_unchanged_entries() -> None:
     check_app(App((array,), strategy="custom", uplink="sign()", rates="by client"))
 
 
+TAKEN_FOR_ROUNDING = pytest.mark.xfail(
+    strict=True, raises=Violation, reason="a 1 is taken for the rounded 1.0003"
+)
+
+
+@pytest.mark.parametrize(
+    "role", [pytest.param("weight", marks=TAKEN_FOR_ROUNDING), "exact"]
+)
+def test_a_mask_beside_16_bit_values_is_exact(role: str) -> None:
+    """Array 1 has float16 values, so `undo_rounding` also examines the mask."""
+    check_app(
+        App(
+            arrays=(
+                ArraySpec((9, 40), dtype="float16"),
+                ArraySpec((9, 40), behavior="binary", other="copied", who="all"),
+                ArraySpec(
+                    (72, 64),
+                    behavior="binary",
+                    other="recomputed",
+                    who="odd",
+                    role=role,
+                ),
+            ),
+            front_end="FedBuff",
+            uplink="randk(fraction=0.5)",
+            feedback="diana(rate=0.5)",
+            own_models="secret head",
+        )
+    )
+
+
 def test_an_array_that_comes_to_resemble_another_keeps_its_own_residual() -> None:
     """In round 4, array 3 is nearest to the received array 4, which stays in place."""
     check_app(

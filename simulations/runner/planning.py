@@ -1,4 +1,8 @@
-"""Read a result folder, and decide what happens to each run. No file changes here."""
+"""Read a result folder, and decide what happens to each run.
+
+Only `applying` changes the folder, and only afterwards, so a refused command changes
+nothing.
+"""
 
 from __future__ import annotations
 

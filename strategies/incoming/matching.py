@@ -46,7 +46,18 @@ _UNANSWERED = (
 
 
 class RequestState(Enum):
-    """Where an unanswered request is in its life; only `InFlight` changes this."""
+    """Where an unanswered request is in its life; only `InFlight.move` changes this.
+
+    In any state, a request ends with its reply, or when it is given up. The other
+    transitions are::
+
+        AWAITED   -> PUSHED     the loop pushes the message
+        PUSHED    -> POLLED     the loop pulls
+        POLLED    -> SET_ASIDE  the loop pushes again
+        SET_ASIDE -> POLLED     the loop asks for a late reply
+        SET_ASIDE -> OVERTAKEN  the client gets another request
+        any state -> OVERTAKEN  the key has a new owner
+    """
 
     #: A round or a call waits for the reply, and will end the request. Until then, the
     #: client gets no other request.

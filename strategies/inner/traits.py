@@ -108,9 +108,9 @@ def has_custom_aggregation(strategy: Strategy) -> bool:
 def has_server_optimizer(strategy: object) -> bool:
     """Return whether a strategy, or one that it wraps, amplifies compression errors.
 
-    FedAvgM and `DiLoCo` accumulate them if ``server_momentum`` is positive. FedAdam and
-    its relatives multiply small entries by up to ``eta / tau``. The attributes identify
-    the strategies of both APIs.
+    FedAvgM and `DiLoCo` multiply them by up to ``1 / (1 - server_momentum)``. FedAdam
+    and its relatives multiply small entries by up to ``eta / tau``. The attributes
+    identify the strategies of both APIs.
     """
     return has_adaptive_optimizer(strategy) or any(
         _is_positive(layer, "server_momentum") for layer in unwrap_strategies(strategy)

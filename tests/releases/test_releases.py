@@ -58,6 +58,7 @@ RELEASES = {
     "f62a3f5": ["message", "legacy"],
     "e464188": ["message", "legacy"],
     "95796dc": ["message", "legacy"],
+    "42b44e6": ["message", "legacy"],
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
@@ -202,6 +203,8 @@ def test_old_and_new_releases_train_together(
         mark_case("e464188", "message", 50_000),
         mark_case("95796dc", "legacy", None),
         mark_case("95796dc", "message", 50_000),
+        mark_case("42b44e6", "legacy", None),
+        mark_case("42b44e6", "message", 50_000),
     ],
     indirect=["old"],
 )

@@ -14,7 +14,13 @@ from pathlib import Path
 from ..errors import SimulationError
 from ..storage.client_state import STATE_FOLDER
 from ..storage.locks import LOCK_PREFIX, Claims
-from ..storage.results import NAMES_FILE, RUN_FILES, RunFolder, read_configs
+from ..storage.results import (
+    LABELS_FILE,
+    NAMES_FILE,
+    RUN_FILES,
+    RunFolder,
+    read_configs,
+)
 from .request import Request
 from .resuming import RequestedRun, check_partitions
 
@@ -22,7 +28,7 @@ from .resuming import RequestedRun, check_partitions
 _OUR_NAMES = (
     *(*RUN_FILES, NAMES_FILE, STATE_FOLDER, "superlink.log", "summary.csv"),
     *("plot.png", "plot.pdf", "partition.png", "tradeoff*.png", "tradeoff*.pdf"),
-    *("curves.png", "curves.pdf", "graph-*.png"),
+    *("curves.png", "curves.pdf", "graph-*.png", "traffic.pdf", "traffic.png"),
 )
 
 
@@ -49,7 +55,8 @@ def check_contents(root: Path, folders: Iterable[Path], *, resume: bool) -> None
     `folders` are those of the requested runs.
     """
     if not resume:
-        if any(not path.name.startswith(LOCK_PREFIX) for path in root.iterdir()):
+        names = {path.name for path in root.iterdir()} - {LABELS_FILE}
+        if any(not name.startswith(LOCK_PREFIX) for name in names):
             raise SimulationError(
                 f"{root} holds another run already: choose another --name, remove the "
                 "folder, or continue that run with --resume."

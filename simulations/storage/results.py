@@ -44,6 +44,8 @@ _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
 
 _LONGEST_NAME = 100
 NAMES_FILE = "settings.json"
+#: The user's own names for the rows. No command writes, moves or deletes this file.
+LABELS_FILE = "labels.json"
 _ROUNDS = "rounds.jsonl"
 _TIME = "time.json"
 MODEL_FILE = "model.pt"

@@ -77,6 +77,7 @@ def test_a_model_outlives_a_failed_extension_and_its_checkpoint(commands):
     ("name", "text"),
     [
         *((name, "mine") for name in ("model.pt", "plot.pdf", "sign/seed-0/log.txt")),
+        ("traffic.pdf", "mine"),
         *(("config.json", text) for text in ("mine", "[]", '{"layers": 2}')),
         ("request.json", "{}"),
     ],
@@ -91,6 +92,16 @@ def test_files_with_other_names_do_not_block_a_folder(commands):
     RunFolder.named(str(ROOT / "pretrained")).write("config.json", {"layers": 2})
     commands.start()
     assert "continues in round 3" in commands.resume("--num-rounds 3")
+
+
+@pytest.mark.parametrize("flags", ["", "--resume"])
+def test_the_users_labels_block_no_command_and_stay_in_place(flags, commands):
+    labels = {"default": "Ours"}
+    RunFolder.named(str(ROOT)).write("labels.json", labels)
+    assert main.main(f"{TASK} --num-rounds 1 --name a {flags}".split()) == 0
+    (ROOT / "run.ckpt").unlink()
+    assert "Moved the finished run" in commands.resume("--seeds 2 --num-rounds 2")
+    assert RunFolder(ROOT).read("labels.json") == labels
 
 
 def test_an_edit_names_only_the_runs_that_used_the_file(commands, request):

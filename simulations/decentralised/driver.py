@@ -13,6 +13,7 @@ from fl_lowrank.errors import InputError
 
 from ..data import Dataset
 from ..errors import SimulationError
+from ..report.tables import format_accuracy
 from ..storage.results import Round, RunFolder
 from .building import ClientSamples, build_clients
 from .graphs import read_graph
@@ -154,9 +155,9 @@ def run(settings: DecentralisedSettings, on_round: Callable[[Round], None]) -> N
 
 def format_evaluation(entry: Round) -> str:
     """Format an evaluation as one progress line."""
+    accuracy = format_accuracy(entry["accuracy"], entry["accuracy_deviation"])
     return (
-        f"epoch {entry['round']:.4g}, accuracy {entry['accuracy']:.4f} ± "
-        f"{entry['accuracy_deviation']:.4f}, consensus distance "
+        f"epoch {entry['round']:.4g}, accuracy {accuracy}, consensus distance "
         f"{entry['consensus_distance']:.2e}, {entry['seconds']:.0f} s"
     )
 

@@ -135,15 +135,15 @@ def _no_loss(task: str) -> Judge:
         for feedback in _TASKS[task].methods:
             found = _accuracies(measured, task, feedback, 0)
             parts += [s.mean >= accuracy.mean - _TOLERANCE for s in found.values()]
-            listed = ", ".join(f"`{name}` {s:.1f}" for name, s in found.items())
+            listed = ", ".join(f"`{name}` {s:.1f}%" for name, s in found.items())
             lines.append(f"{_LABELS[feedback]} {listed}")
         uplink = _TASKS[task].methods["ef"][0][0]
         best = _setting(task, "ef", uplink)
         saving = sent.over(measured.sample(best, "up")).mean
         figure = (
             f"true for {sum(parts)} of {len(parts)} compressors; `{uplink}` reaches "
-            f"{measured.sample(best, 'accuracy'):.1f} at {saving:.0f}x uplink "
-            f"compression, uncompressed training {accuracy:.1f}"
+            f"{measured.sample(best, 'accuracy'):.1f}% at {saving:.0f}x uplink "
+            f"compression, uncompressed training {accuracy:.1f}%"
         )
         return Finding(figure, Verdict.of(parts), "\n".join(lines))
 
@@ -169,7 +169,7 @@ def _better(task: str) -> Judge:
             )
             label = _LABELS[feedback]
             lines.append(
-                f"{label} `{ours[0]}` {ours[1]:.1f}, `{others[0]}` {others[1]:.1f}"
+                f"{label} `{ours[0]}` {ours[1]:.1f}%, `{others[0]}` {others[1]:.1f}%"
             )
             more = ours[1].minus(others[1])
             least = _TOLERANCE if more.deviation is None else more.deviation
@@ -179,7 +179,7 @@ def _better(task: str) -> Judge:
             max(family, key=lambda accuracy: accuracy.mean)
             for family in zip(*pairs, strict=True)
         )
-        figure = f"best low-rank {ours:.1f}, best competitor {others:.1f}"
+        figure = f"best low-rank {ours:.1f}%, best competitor {others:.1f}%"
         return Finding(figure, Verdict.of(parts), "\n".join(lines))
 
     return judge
@@ -213,7 +213,7 @@ LOW_RANK = Study(
     "Low rank",
     'A. Rebrikov, A. Zyl, A. Beznosikov, "Low-rank decompositions in distributed and '
     'federated learning" (in Russian), a project description. Values are test '
-    f"accuracies in %, with {_NUM_CLIENTS} clients and non-IID data.",
+    f"accuracies, with {_NUM_CLIENTS} clients and non-IID data.",
     claims=[
         *_claims(
             "Fashion-MNIST",

@@ -17,7 +17,7 @@ from fl_lowrank.compare.drawing import (
     draw_panels,
 )
 
-from .summary import Summary
+from .summary import METRIC_NAMES, Summary
 from .task_line import describe_rows
 
 _FEW_HOURS = 3.0  # runs up to this length are plotted in minutes
@@ -43,7 +43,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
     unit, factor = ("hours", 1.0) if end > _FEW_HOURS else ("minutes", 60.0)
     for summary in summaries:
         at = summary.evaluated_rounds
-        by_seed = summary.read_evaluations(metric)
+        by_seed = _read_quality(summary, metric)
         # Nothing was sent before round 1, and the scale is logarithmic.
         for curves, x, shown in (
             (rounds, at, at >= 0),
@@ -53,7 +53,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             (by_time, factor * summary.hours, at > 0),
         ):
             curves[summary.name] = _average_seeds(x[shown], by_seed[:, shown])
-    ylabel = f"Test {metric}{_describe_bands(summaries)}"
+    ylabel = _name_axis(metric) + _describe_bands(summaries)
     panels = [
         Panel("Round", ylabel, rounds),
         Panel("Round (second half of the run)", ylabel, at_end),
@@ -79,7 +79,7 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
     by_bytes: dict[str, Curve] = {}
     for summary in summaries:
         at = summary.evaluated_rounds
-        by_seed = summary.read_evaluations("accuracy")
+        by_seed = _read_quality(summary, "accuracy")
         for curves, x in (
             (by_time, 60.0 * summary.hours if has_clock else at),
             (by_bytes, summary.megabytes_sent),
@@ -88,7 +88,7 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
     panels = [
         Panel(
             "Simulated time (minutes)" if has_clock else "Round",
-            "Test accuracy" + _describe_bands(summaries),
+            _name_axis("accuracy") + _describe_bands(summaries),
             by_time,
         ),
         Panel("Uplink + downlink traffic (MB)", "", by_bytes),
@@ -104,6 +104,15 @@ def _choose_colors(summaries: Sequence[Summary]) -> dict[str, str]:
         DEFAULT_COLOR: [s.name for s in summaries if s.is_default],
     }
     return {found[0]: color for color, found in names.items() if found}
+
+
+def _read_quality(summary: Summary, metric: str) -> NDArray[np.float64]:
+    """Return the loss, or an accuracy in percent, by seed and evaluated round."""
+    return (1 if metric == "loss" else 100) * summary.read_evaluations(metric)
+
+
+def _name_axis(metric: str) -> str:
+    return METRIC_NAMES[metric] + ("" if metric == "loss" else " (%)")
 
 
 def _average_seeds(x: NDArray[Any], by_seed: NDArray[np.float64]) -> Curve:

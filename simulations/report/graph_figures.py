@@ -44,11 +44,11 @@ def write_curves(path: Path, summaries: Sequence[Summary]) -> None:
     by_edge: dict[str, Curve] = {}
     for i, summary in enumerate(summaries):
         epochs = summary.column("round")
-        accuracy = summary.column("accuracy")
+        accuracy = 100 * summary.column("accuracy")
         offset = ((i + 0.5) / len(summaries) - 0.5) * _SPREAD * epochs[0]
-        deviation = summary.column("accuracy_deviation")
+        deviation = 100 * summary.column("accuracy_deviation")
         clients[summary.name] = Curve(epochs + offset, accuracy, deviation=deviation)
-        mean[summary.name] = Curve(epochs, summary.column("accuracy_of_mean"))
+        mean[summary.name] = Curve(epochs, 100 * summary.column("accuracy_of_mean"))
         client_distance = summary.column("consensus_distance")
         if client_distance.any():  # a single model has none, and sends nothing
             sent = summary.column("bytes_per_edge") / 1e6
@@ -57,13 +57,13 @@ def write_curves(path: Path, summaries: Sequence[Summary]) -> None:
             )
             by_edge[summary.name] = Curve(np.where(sent > 0, sent, np.nan), accuracy)
     panels = [
-        Panel("Epoch", "Client test accuracy (mean ± standard deviation)", clients),
-        Panel("Epoch", "Test accuracy of the averaged model", mean),
+        Panel("Epoch", "Client test accuracy (%), mean ± standard deviation", clients),
+        Panel("Epoch", "Test accuracy of the averaged model (%)", mean),
     ]
     if distance:
         label = "Relative consensus distance"
         panels.append(Panel("Epoch", label, distance, log="y"))
-        label = "Client test accuracy (mean)"
+        label = "Client test accuracy (%), mean"
         panels.append(
             Panel("Traffic per edge, both directions (MB)", label, by_edge, log="x")
         )

@@ -36,7 +36,7 @@ from .summary import (
     choose_metrics,
     read_summaries,
 )
-from .tables import ResultTable, format_megabytes
+from .tables import ResultTable, format_accuracy, format_megabytes
 from .tradeoff import write_tradeoff
 from .unlike_runs import describe_unlike_runs
 
@@ -204,10 +204,10 @@ def _balanced_table(summaries: Sequence[Summary]) -> ResultTable | None:
     )
     for summary in summaries:
         num_classes = sum(count > 0 for count in summary.test_class_counts)
-        cells = ["-", f"{1 / num_classes:.4f}" if num_classes else "-"]
+        cells = ["-", format_accuracy(1 / num_classes) if num_classes else "-"]
         if summary.has_metric(BALANCED):
             mean = summary.read_results(BALANCED).mean()
-            cells[0] = _with_deviation(mean, summary.compute_deviation(BALANCED))
+            cells[0] = format_accuracy(mean, summary.compute_deviation(BALANCED))
         table.add_row(_label(summary), *cells)
     return table
 
@@ -300,15 +300,12 @@ def _accuracy(summary: Summary, level: float) -> tuple[str, str, str]:
     if reached is not None:
         minutes = summary.count_minutes_to(level)
         when = f"{minutes:.1f} min" if minutes else str(reached)
-    mean = _with_deviation(summary.last_accuracy, summary.last_accuracy_deviation)
-    return mean, f"{summary.accuracy[-1]:.4f}", when
+    mean = format_accuracy(summary.last_accuracy, summary.last_accuracy_deviation)
+    return mean, format_accuracy(summary.accuracy[-1]), when
 
 
 def _loss(summary: Summary) -> str:
-    return _with_deviation(summary.loss[-1], summary.last_loss_deviation)
-
-
-def _with_deviation(mean: float, deviation: float | None) -> str:
+    mean, deviation = summary.loss[-1], summary.last_loss_deviation
     return f"{mean:.4f}" + ("" if deviation is None else f" ± {deviation:.3f}")
 
 
@@ -326,8 +323,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--level",
         type=command.parse_float,
         default=_LEVEL,
-        help="target accuracy, from 0 to 1: the table shows the first round that "
-        "reaches it; if no run does, a lower one is used (default: %(default)s)",
+        help="target accuracy, from 0 to 1, such as 0.85 for 85%%: the table shows the "
+        "first round that reaches it; if no run does, a lower one is used (default: "
+        "%(default)s)",
     )
     parser.add_argument(
         "--arrays",

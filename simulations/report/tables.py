@@ -67,6 +67,13 @@ def _measure(cell: str) -> int:
     return max(map(cell_len, cell.split("\n")))
 
 
+def format_accuracy(accuracy: float, deviation: float | None = None) -> str:
+    """Format a share and its standard deviation in percent, as in "89.19 ± 0.51%"."""
+    if deviation is None:
+        return f"{accuracy:.2%}"
+    return f"{100 * accuracy:.2f} ± {deviation:.2%}"
+
+
 def format_megabytes(size_bytes: float) -> str:
     """Format bytes as megabytes, with at least three significant digits."""
     size, digits = size_bytes / 1e6, 2 if size_bytes < 1e9 else 0

@@ -98,7 +98,7 @@ class RunDisplay:
         self._bytes_up += entry["bytes_up"]
         numbers = f"uplink {format_megabytes(self._bytes_up)} MB"
         if "accuracy" in entry:
-            scores = f"accuracy {entry['accuracy']:.3f}  loss {entry['loss']:.3f}"
+            scores = f"accuracy {entry['accuracy']:.1%}  loss {entry['loss']:.3f}"
             self._last_evaluation = f"  (round {number}: {scores})"
             numbers += f"  {scores}"
         else:

@@ -62,5 +62,5 @@ def test_bands_span_the_seeds(write, num_rounds, tmp_path, monkeypatch):
     assert "range of the seeds" in panels[0].ylabel
     for panel in panels:
         curve = panel.curves["three"]
-        np.testing.assert_allclose(curve.spread, [curve.y - 0.2, curve.y + 0.3])
+        np.testing.assert_allclose(curve.spread, [curve.y - 20, curve.y + 30])
         assert panel.curves["one"].spread is None

@@ -72,6 +72,13 @@ def test_differences_pair_the_common_seeds(tmp_path, figures):
     assert lossy["balanced_accuracy"] == ""
 
 
+def test_accuracy_is_printed_in_percent_and_stored_as_a_share(tmp_path, figures):
+    write_row(tmp_path, "run", {0: 0.8, 1: 0.9})
+    text, rows = report(tmp_path)
+    assert "run 85.00 ± 7.07% 85.00% " in text
+    assert rows["run"]["accuracy"] == pytest.approx(0.85)
+
+
 def test_each_row_has_the_baseline_with_its_other_settings(tmp_path, figures):
     write_row(tmp_path, "down", {0: 0.47}, uplink=PLAIN, downlink="sign()")
     write_row(tmp_path, "slow plain", {0: 0.5}, uplink=PLAIN)
@@ -95,7 +102,7 @@ def test_language_models_differ_in_loss(tmp_path, figures):
 def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figures):
     write_row(tmp_path, "run", {0: 0.9}, counts=counts)
     text, _ = report(tmp_path)
-    assert ("run 0.4500 0.5000" in text) == is_shown
+    assert ("run 45.00% 50.00%" in text) == is_shown
     assert ("90.0% (balanced: 45.0%)" in text) == is_shown
     assert "largest class" not in text
 

@@ -46,7 +46,9 @@ def saved(monkeypatch) -> list[Figure]:
 def test_the_plot_shows_its_task_and_only_measured_values(stored, saved, tmp_path):
     write_figure(tmp_path / "plot.png", [stored])
     drawn = [list(x.get_ydata()) for x in saved[0].axes[0].get_lines()]
-    assert list(filter(None, drawn)) == [[x["accuracy"] for x in stored.runs[0]]]
+    percents = [100 * x["accuracy"] for x in stored.runs[0]]
+    assert list(filter(None, drawn)) == [percents]
+    assert saved[0].axes[0].get_ylabel() == "Test accuracy (%)"
     assert saved[0].get_suptitle() == (
         "digits, digits-cnn, 20 clients, dirichlet partition (alpha 0.5, size skew "
         "0.8), seed 0"
@@ -140,9 +142,9 @@ def show_rounds(name: str, count: int, *, is_terminal: bool) -> str:
 
 def test_progress_names_the_round_of_an_earlier_accuracy():
     assert show_rounds(NAME, 3, is_terminal=False).strip().splitlines() == [
-        f"{NAME}: round 1/3  uplink 1.00 MB  accuracy 0.100  loss 1.000",
-        f"{NAME}: round 2/3  uplink 2.00 MB  (round 1: accuracy 0.100  loss 1.000)",
-        f"{NAME}: round 3/3  uplink 3.00 MB  accuracy 0.300  loss 1.000",
+        f"{NAME}: round 1/3  uplink 1.00 MB  accuracy 10.0%  loss 1.000",
+        f"{NAME}: round 2/3  uplink 2.00 MB  (round 1: accuracy 10.0%  loss 1.000)",
+        f"{NAME}: round 3/3  uplink 3.00 MB  accuracy 30.0%  loss 1.000",
     ]
 
 
@@ -151,5 +153,5 @@ def test_a_progress_bar_cuts_nothing_off_in_80_columns(name, monkeypatch):
     monkeypatch.delenv("JPY_PARENT_PID", raising=False)
     monkeypatch.setenv("TERM", "xterm")
     shown = show_rounds(name, 2, is_terminal=True)
-    for part in name, "round 2/3", "(round 1: accuracy 0.100  loss 1.000)":
+    for part in name, "round 2/3", "(round 1: accuracy 10.0%  loss 1.000)":
         assert part in shown

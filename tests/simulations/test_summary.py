@@ -132,7 +132,7 @@ def test_report_prints_a_table_and_draws(tmp_path: Path) -> None:
         for line in text.getvalue().splitlines()
         if line.startswith("a ")
     )
-    assert training == ["a", "0.7250", "0.9500", "2", "-", "2.2", "-"]
+    assert training == ["a", "72.50%", "95.00%", "2", "-", "2.2", "-"]
     megabytes = "0.000200", "0.00200", "0.000403"
     assert communication == ["a", *megabytes, "40.0x", "10.0x", "12.3x", "-"]
     assert (tmp_path / "plot.png").read_bytes()[:4] == b"\x89PNG"

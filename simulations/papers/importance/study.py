@@ -219,7 +219,7 @@ def _as_accurate(called: str) -> Judge:
             for uplink in [_TOPK, _RANDK, *map(_with_defaults, _OPERATORS)]
         }
         listing = ", ".join(
-            f"`{name}` {accuracy:.1f}" for name, accuracy in found.items()
+            f"`{name}` {accuracy:.1f}%" for name, accuracy in found.items()
         )
         pairs = [(_with_defaults(name), _RANDK) for name in _OPERATORS]
         pairs.append((_WEIGHTED, _TOPK))

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -18,13 +17,13 @@ from ..data import prepare_datasets
 from ..errors import SimulationError
 from ..report.main import write_report
 from ..runner.applying import RunQueue, apply_plan
+from ..runner.executor import execute_runs
 from ..runner.gpus import use_usable_gpus
 from ..runner.outside import describe_changed_files
-from ..runner.parallel import exit_with_parent, process_context
 from ..runner.planning import check_contents, plan_runs
 from ..runner.resuming import RequestedRun, read_existing_runs
 from ..storage.locks import check_unclaimed, lock_planning
-from ..storage.results import get_last_round, is_decentralised
+from ..storage.results import RunFolder, get_last_round, is_decentralised
 from .arguments import OWN, DecentralisedArguments, read_arguments
 from .driver import run_named
 from .experiments import EXPERIMENTS
@@ -80,25 +79,34 @@ def _describe_runs(arguments: DecentralisedArguments) -> str:
 
 def _run_all(queue: RunQueue[DecentralisedSettings], num_jobs: int) -> list[str]:
     """Execute all runs, and return the error messages of those that failed."""
-    failures = []
-    with ExitStack() as stack:
-        if num_jobs == 1 or len(queue.runs) == 1:
-            tasks: Iterable[Callable[[], object]] = (
-                partial(run_named, r) for r in queue
-            )
-        else:
-            context = process_context(run_named.__module__)
-            pool = stack.enter_context(
-                ProcessPoolExecutor(num_jobs, context, initializer=exit_with_parent)
-            )
-            tasks = [pool.submit(run_named, settings).result for settings in queue]
-        for folder, task in zip(queue.runs, tasks, strict=True):
-            try:
-                task()
-            except SimulationError as error:
-                failures.append(str(error))
-            queue.finish(folder)
+    failures: list[str] = []
+    execute = partial(_record_failure, run_named)
+
+    def collect_failure(folder: Path, exit_code: int = 0) -> None:
+        if error := RunFolder(folder).read("error.json"):
+            failures.append(error["message"])
+        elif exit_code != 0:
+            failures.append(f"{folder}: the run's process ended with code {exit_code}.")
+
+    if num_jobs > 1 and len(queue.runs) > 1:
+        slots, preload = [None] * num_jobs, [__name__]
+        execute_runs(queue, execute, slots, preload=preload, on_exit=collect_failure)
+    else:  # another process would only spend seconds on imports
+        for settings in queue:
+            execute(settings)
+            collect_failure(Path(settings.out))
+            queue.finish(Path(settings.out))
     return failures
+
+
+def _record_failure(
+    execute: Callable[[DecentralisedSettings], object], settings: DecentralisedSettings
+) -> None:
+    """Execute a run, and write the reason into its folder if the run fails."""
+    try:
+        execute(settings)
+    except SimulationError as error:
+        RunFolder(Path(settings.out)).write_error(error)
 
 
 def _request_run(run: DecentralisedSettings) -> RequestedRun:

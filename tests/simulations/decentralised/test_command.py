@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
+import os
+import signal
+import time
 from pathlib import Path
 
 import pytest
 
 from fl_lowrank.research import topology
+from simulations.decentralised import main as command
 from simulations.decentralised.arguments import read_arguments
+from simulations.decentralised.driver import run_named
 from simulations.decentralised.experiments import EXPERIMENTS
 from simulations.decentralised.graphs import GRAPHS, read_graph
 from simulations.decentralised.main import main
@@ -16,6 +22,7 @@ from simulations.decentralised.settings import DecentralisedSettings
 from simulations.errors import SimulationError
 from simulations.report.summary import read_summaries
 from simulations.storage.results import RunFolder
+from tests.support.platforms import posix_only
 
 _SMALL = ("--model", "logistic", "--epochs", "1", "--train-samples", "200")
 
@@ -179,6 +186,51 @@ def test_a_run_that_diverges_does_not_hide_the_others(
     assert "use a smaller --lr or --gamma" in output.err
     assert "single" in output.out
     assert (tmp_path / "x" / "curves.png").exists()
+
+
+def stop_the_command(settings: DecentralisedSettings) -> None:
+    if Path(settings.out).parent.name == "single":
+        os.kill(multiprocessing.parent_process().pid, signal.SIGTERM)
+    time.sleep(600)
+
+
+@pytest.mark.ci
+@posix_only("SIGTERM cannot be handled on Windows")
+def test_sigterm_ends_the_running_jobs_and_starts_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(command, "run_named", stop_the_command)
+    before = multiprocessing.active_children()
+    with pytest.raises(SystemExit, match=str(128 + signal.SIGTERM)):
+        main(["digits", "--num-jobs", "2", "--out", str(tmp_path), "--name", "x"])
+    assert len(list(tmp_path.glob("x/*/seed-0"))) <= 2 < len(EXPERIMENTS["digits"])
+    assert set(multiprocessing.active_children()) <= set(before)
+
+
+def fail_in_two_ways(settings: DecentralisedSettings) -> None:
+    name = Path(settings.out).parent.name
+    if name == "single":
+        os._exit(9)
+    if name == "compressed":
+        raise SimulationError("expected more luck.")
+    run_named(settings)
+
+
+@pytest.mark.ci
+def test_other_jobs_finish_after_an_error_or_the_death_of_a_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    arguments = ["digits", *_SMALL, "--only", "single,compressed,gossip-2"]
+    arguments += ["--max-steps", "2", "--out", str(tmp_path), "--name", "x"]
+    with monkeypatch.context() as patch:
+        patch.setattr(command, "run_named", fail_in_two_ways)
+        assert main([*arguments, "--num-jobs", "2"]) == 1
+    errors = capsys.readouterr().err
+    assert "seed-0: the run's process ended with code 9." in errors
+    assert "expected more luck." in errors
+    assert [x.name for x in read_summaries(tmp_path / "x")] == ["gossip-2"]
+    assert main([*arguments, "--resume"]) == 0
+    assert len(read_summaries(tmp_path / "x")) == 3
 
 
 @pytest.mark.parametrize(

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
-import socket
 import sys
-import threading
 import uuid
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from ..errors import SimulationError
-
-#: How long a server may send nothing. A slow download may take any time.
-_TIMEOUT_SECONDS = 30.0
-_TIMEOUT_LOCK = threading.Lock()
-_MAX_REASON_LENGTH = 300
+from .transfer import describe_failure, fetch_file
 
 
 def cache_folder() -> Path:
@@ -48,64 +44,47 @@ def download_file(file: RemoteFile, folder: Path) -> None:
 
     If all mirrors fail, `SimulationError` gives the reason for each.
     """
-    # Imported here, because importing torchvision takes seconds in each process.
-    from torchvision.datasets.utils import check_integrity
-
     path, reasons = folder / file.name, []
+    with suppress(OSError):  # a missing or unreadable copy is replaced
+        if file.md5 is not None and _compute_md5(path) == file.md5:
+            return
     for address in file.addresses:
         try:
-            if file.md5 is None or not check_integrity(path, file.md5):
-                _download_from(address, file, path)
+            _download_from(address, file, path)
             return
         except Exception as error:  # whatever the network layer raised
-            reasons.append(_describe_failure(error))
+            reasons.append(describe_failure(error))
     raise SimulationError("; ".join(dict.fromkeys(reasons)))
 
 
 def _download_from(address: str, file: RemoteFile, path: Path) -> None:
     print(f"Downloading {address} to {path.parent}", file=sys.stderr)
+    path.parent.mkdir(parents=True, exist_ok=True)
     # The name is unique, because other processes may be downloading the same file.
     temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex[:12]}.part")
-    was_missing = not path.exists()
+    was_missing = not os.path.exists(path)
     try:
-        _fetch_file(address, temporary, file.md5)
-        if file.check is not None:
-            file.check(temporary)
+        fetch_file(address, temporary, partial(_check_copy, file))
         # Windows cannot replace a copy that another process has finished and opened.
-        if not (was_missing and path.exists()):
+        if not (was_missing and os.path.exists(path)):
             temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
 
 
-def _fetch_file(address: str, path: Path, md5: str | None) -> None:
-    from torchvision.datasets.utils import download_url
-
-    try:
-        with _set_socket_timeout():
-            download_url(address, path.parent, path.name, md5)
-    except RuntimeError as error:
-        if md5 is None or not path.exists():
-            raise
+def _check_copy(file: RemoteFile, path: Path) -> None:
+    if file.md5 is not None and _compute_md5(path) != file.md5:
         raise SimulationError(
-            f"expected a file with MD5 {md5}, found {path.stat().st_size:,} bytes with "
-            "another checksum."
-        ) from error
+            f"expected a file with MD5 {file.md5}, found {path.stat().st_size:,} bytes "
+            "with another checksum."
+        )
+    if file.check is not None:
+        file.check(path)
 
 
-@contextmanager
-def _set_socket_timeout() -> Iterator[None]:
-    """Give new sockets a timeout, for which torchvision has no argument."""
-    with _TIMEOUT_LOCK:
-        before = socket.getdefaulttimeout()
-        socket.setdefaulttimeout(_TIMEOUT_SECONDS)
-        try:
-            yield
-        finally:
-            socket.setdefaulttimeout(before)
-
-
-def _describe_failure(error: Exception) -> str:
-    """Return an error as one short, printable line, since it may quote the server."""
-    text = (str(error) or type(error).__name__)[:_MAX_REASON_LENGTH]
-    return "".join(c if c.isprintable() else " " for c in text).strip(". ")
+def _compute_md5(path: Path) -> str:
+    with path.open("rb") as file:
+        create = partial(
+            hashlib.md5, usedforsecurity=False
+        )  # FIPS systems require this
+        return hashlib.file_digest(file, create).hexdigest()

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from simulations.data import DATASETS, download, libsvm, load_dataset, plays
+from simulations.data import DATASETS, libsvm, load_dataset, plays, transfer
 from simulations.data.dataset import DATA_VARIABLE, data_folder
 from simulations.data.download import RemoteFile, cache_folder, download_file
 from simulations.errors import SimulationError
@@ -28,6 +28,7 @@ from tests.support.dataset_files import (
     build_idx_files,
     write_files,
 )
+from tests.support.platforms import posix_only
 
 REAL_DATA = data_folder()
 REAL_CHECKS = libsvm._MD5, libsvm._COUNTS, plays._MD5
@@ -54,12 +55,10 @@ EXPECTED = {
 class Handler(BaseHTTPRequestHandler):
     """Sends the server's `files`, with the server's `fault` if one is set."""
 
-    timeout = 60  # or the server would inherit the timeout of the download
-
     def do_GET(self):
         name, fault = self.path.removeprefix("/"), self.server.fault
         self.server.requested.add(name)
-        with suppress(ConnectionError):  # torchvision's first request reads no content
+        with suppress(ConnectionError):  # the client may have given up
             if name not in self.server.files or fault == "missing":
                 self.send_error(404, "Not \x1b[31mhere" + "!" * 5000)
                 return
@@ -101,6 +100,7 @@ def server(tmp_path, monkeypatch):
     """Serve all datasets to a machine with an empty cache and no data folder."""
     monkeypatch.delenv(DATA_VARIABLE, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(transfer, "_PAUSE_SECONDS", [0])
     monkeypatch.chdir(tmp_path)
     load_dataset.cache_clear()
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
@@ -160,7 +160,7 @@ def test_a_failed_download_leaves_nothing_and_says_what_to_do(name, fault, serve
 
 
 def test_a_stalled_download_times_out(server, monkeypatch):
-    monkeypatch.setattr(download, "_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(transfer, "_TIMEOUT_SECONDS", 0.02)
     server.fault = "stalled"
     with pytest.raises(SimulationError, match="timed out"):
         DATASETS["a9a"]()
@@ -186,6 +186,13 @@ def test_every_row_of_phishing_is_checked(server):
         with pytest.raises(SimulationError, match=reason):
             DATASETS["phishing"]()
         assert not list_cached_files()
+
+
+@posix_only("creating a link needs a privilege on Windows")
+def test_an_unreadable_link_in_the_cache_is_replaced():
+    (cache_folder() / "libsvm").mkdir(parents=True)
+    (cache_folder() / "libsvm" / "a9a").symlink_to("x" * 300)
+    assert len(DATASETS["a9a"]().train_y) == 8
 
 
 @pytest.mark.parametrize("name", EXPECTED)

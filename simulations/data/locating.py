@@ -3,6 +3,8 @@
 1. Look in the data folder: in the dataset's subfolder, and then at the top.
 2. Look in the download cache, in the same way.
 3. Download into the cache, unless a data folder is set.
+
+Files and folders that cannot be read are skipped.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Generic, TypeVar
 from ..errors import SimulationError
 from .dataset import DATA_VARIABLE, data_folder
 from .download import RemoteFile, cache_folder, download_file
-from .reading import find_files
+from .reading import find_files, is_unreadable
 
 Content = TypeVar("Content")
 
@@ -89,6 +91,7 @@ class DatasetFiles(Generic[Content]):
                 problems.append(str(error).rstrip("."))
         if root is None:
             return self._download()
+        problems += self._describe_unreadable_entries(root)
         problems += self._describe_incomplete_copies(root)
         details = f" ({'; '.join(problems)})" if problems else ""
         raise SimulationError(
@@ -110,6 +113,13 @@ class DatasetFiles(Generic[Content]):
                     paths = [matches[0] for matches in found]
                     if folder != root or layout.accepts_at_top(paths):
                         yield partial(layout.read, paths)
+
+    def _describe_unreadable_entries(self, root: Path) -> Iterator[str]:
+        names = [name for x in self.layouts for file in x.files for name in file]
+        for folder in self._list_folders(root):
+            for path in folder, *(folder / name for name in names):
+                if is_unreadable(path):
+                    yield f"{path} cannot be read"
 
     def _describe_incomplete_copies(self, root: Path) -> Iterator[str]:
         for folder in self._list_folders(root):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
@@ -18,13 +19,29 @@ _GZIP = b"\x1f\x8b"
 
 
 def find_files(folder: Path, names: Iterable[str]) -> list[Path]:
-    """Return the files in a folder that match `names`, in the order of `names`.
+    """Return the readable files in a folder that match `names`, in their order.
 
     `names` must be lower case; file names are matched case-insensitively. The folder
     need not exist.
     """
-    there = {path.name.lower(): path for path in folder.glob("*") if path.is_file()}
-    return [there[name] for name in names if name in there]
+    try:
+        entries = sorted(os.listdir(folder))
+    except OSError:  # a folder may forbid a listing, and still give access to its files
+        entries = []
+    found: list[Path] = []
+    for name in names:
+        spellings = [entry for entry in entries if entry.lower() == name] or [name]
+        paths = [folder / spelling for spelling in spellings]
+        # Unlike `Path.is_file`, these do not raise for a link into a restricted folder.
+        readable = [x for x in paths if os.path.isfile(x) and os.access(x, os.R_OK)]
+        found += readable[-1:]  # lower case sorts last
+    return found
+
+
+def is_unreadable(path: Path) -> bool:
+    """Return whether an entry exists, but is forbidden or is a link to nothing."""
+    mode = os.X_OK if os.path.isdir(path) else os.R_OK
+    return os.path.lexists(path) and not os.access(path, mode)
 
 
 def read_unpacked(path: Path) -> bytes:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import gzip
+import os
 import pickle
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +17,8 @@ from simulations.data.dataset import DATA_VARIABLE
 from simulations.data.download import cache_folder
 from simulations.data.plays import read_shakespeare, text_dataset
 from simulations.errors import SimulationError
+from simulations.experiments import EXPERIMENTS
+from simulations.papers.moments.sampling import MomentsSettings
 from tests.support.dataset_files import (
     CIFAR_FOLDERS,
     PLAY,
@@ -23,6 +28,7 @@ from tests.support.dataset_files import (
     build_idx_files,
     write_files,
 )
+from tests.support.platforms import posix_only
 
 
 @pytest.fixture
@@ -149,3 +155,67 @@ def test_only_its_subfolder_makes_shakespeare_the_default_text(root):
     assert text_dataset() == "dialogues"
     write_files(root / "tinyshakespeare", {"input.txt": PLAY})
     assert text_dataset() == "shakespeare"
+
+
+def test_the_default_text_is_chosen_when_it_is_needed(root):
+    for expected in "dialogues", "shakespeare":
+        runs = EXPERIMENTS["shakespeare"].runs({}, None)
+        assert {run.settings.dataset for run in runs} == {expected}
+        assert MomentsSettings().dataset == expected
+        write_files(root / "tinyshakespeare", {"input.txt": PLAY})
+
+
+@posix_only("creating a link needs a privilege on Windows")
+@pytest.mark.parametrize("entry", ["imagenet", "libsvm", "a9a.txt.gz", "a9a.txt"])
+def test_an_unreadable_link_hides_no_dataset(entry, root):
+    root.mkdir()
+    (root / entry).symlink_to("x" * 300)  # a name too long to follow, even for root
+    with pytest.raises(SimulationError, match="not found") as caught:
+        DATASETS["a9a"]()
+    is_named = f"{root / entry} cannot be read" in str(caught.value)
+    assert is_named == (entry != "imagenet")
+    # Only a case-sensitive file system can hold a second spelling of the link's name.
+    write_files(root, {"a9a" if os.path.lexists(root / "A9A.txt") else "A9A.txt": ROWS})
+    assert len(DATASETS["a9a"]().train_y) == 8
+
+
+_IMPORT_ALL_AND_LOAD = """
+import importlib, os, pathlib, sys
+import simulations
+
+root, listed = os.environ["FL_LOWRANK_DATA"], []
+sys.addaudithook(
+    lambda event, args: event in ("open", "os.listdir", "os.scandir")
+    and str(args[0]).startswith(root)
+    and listed.append(args[0])
+)
+top = pathlib.Path(simulations.__file__).parent
+for path in top.rglob("[!_]*.py"):
+    parts = path.relative_to(top.parent).with_suffix("").parts
+    importlib.import_module(".".join(parts))
+assert not listed, listed
+
+from simulations.data import DATASETS
+
+print([len(DATASETS[name]().train_y) for name in ("a9a", "w8a", "mnist")])
+assert listed
+"""
+
+
+@pytest.mark.ci
+@posix_only("the test needs permission bits")
+def test_imports_read_no_data_folder_and_forbidden_entries_are_skipped(root):
+    write_files(root / "libsvm", {"a9a": ROWS, "a9a.txt": b"", "w8a": b""})
+    write_files(root, {"w8a": ROWS, **build_idx_files([1, 2, 3])})
+    (root / "mnist").mkdir()
+    (root / "imagenet").symlink_to(root / "mnist" / "imagenet")
+    modes = {"libsvm/a9a.txt": 0, "libsvm/w8a": 0, "libsvm": 0o100, "mnist": 0}
+    command = [sys.executable, "-c", _IMPORT_ALL_AND_LOAD]
+    if os.geteuid() == 0:  # let root obey the permissions
+        command[:0] = "setpriv", "--bounding-set=-dac_override,-dac_read_search"
+    for name, mode in modes.items():
+        (root / name).chmod(mode)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    for name in modes:
+        (root / name).chmod(0o700)
+    assert done.stdout.strip() == "[8, 8, 3]", done.stderr

@@ -31,7 +31,12 @@ _MODELS = tuple(name for name in MODELS if name.startswith("transformer"))
 class MomentsSettings(Options):
     """Settings of the run whose moments are compressed."""
 
-    dataset: str = option(text_dataset(), "Text dataset.", choices=TEXTS)
+    dataset: str = option(
+        "",
+        "Text dataset. If omitted, shakespeare if the data folder has it, and "
+        "otherwise dialogues.",
+        choices=TEXTS,
+    )
     model: str = option(_MODELS[0], "Language model.", choices=_MODELS)
     num_steps: int = option(
         500, "Number of optimizer steps.", least=NUM_TURNS, most=1_000_000_000
@@ -39,6 +44,11 @@ class MomentsSettings(Options):
     seed: int = option(
         0, "Seed of the initial weights and the batches.", least=0, most=2**62
     )
+
+    def __post_init__(self) -> None:
+        if not self.dataset:
+            object.__setattr__(self, "dataset", text_dataset())
+        super().__post_init__()
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from io import BufferedReader
 from pathlib import Path
 
@@ -24,6 +24,8 @@ from fl_lowrank.runtime.system import open_no_follow, sync_folder
 from .base import VARIABLE
 
 _POLL_SECONDS = 0.02
+#: How often in a row a lock file may be found deleted. A broken mount stays stale.
+_MAX_REOPENINGS = 100
 
 
 @contextmanager
@@ -89,14 +91,14 @@ def open_regular_file(path: Path) -> BufferedReader:
 @contextmanager
 def locked(
     path: Path, patience: float, *, required: bool = True, remove: bool = False
-) -> Iterator[None]:
-    """Hold the lock of `acquire` within a block.
+) -> Iterator[bool]:
+    """Hold the lock of `acquire` within a block; yield False if locks do not work.
 
     With ``remove``, the lock file is deleted afterwards unless that is impossible.
     """
-    fd = acquire(path, patience, required=required)
+    fd, is_locked = _wait_for_lock(path, patience, required=required)
     try:
-        yield
+        yield is_locked
     finally:
         # POSIX must delete the file before unlocking it, or a new holder would lose its
         # file. Windows can delete it only afterwards, and only if it is not open.
@@ -120,42 +122,67 @@ def acquire(path: Path, patience: float, *, required: bool = False) -> int:
     OSError
         If the file cannot be opened, or a ``required`` lock is not supported.
     """
-    deadline = time.monotonic() + patience
-    while True:
-        fd = open_no_follow(path, os.O_RDWR | os.O_CREAT)
-        try:
-            is_locked = _try_lock(fd, required=required)
-            if is_locked and _is_same_file(fd, path):  # not deleted in the meantime
-                return fd
-        except BaseException:
-            os.close(fd)
-            raise
-        os.close(fd)
-        if not is_locked:
-            if time.monotonic() >= deadline:
-                msg = (
-                    f"memory: another process has held {path} for {patience:g} s; "
-                    "check whether another request to this client is still running"
-                )
-                raise ProtocolError(msg)
-            time.sleep(_POLL_SECONDS)
+    fd, _ = _wait_for_lock(path, patience, required=required)
+    return fd
 
 
 def release(fd: int) -> None:
     """Release a lock, even if a child process has inherited the descriptor."""
     with suppress(OSError):  # the file system may not support locks
         unlock_descriptor(fd)
-    os.close(fd)
+    _close(fd)
 
 
-def _try_lock(fd: int, *, required: bool) -> bool:
-    """Try to lock a descriptor; return False if the file is locked elsewhere."""
-    try:
-        return lock_descriptor(fd, blocking=False)
-    except OSError:
-        if required:
-            raise
-        return True
+def _wait_for_lock(path: Path, patience: float, *, required: bool) -> tuple[int, bool]:
+    """Return the descriptor of a lock file, and whether the file could be locked."""
+    deadline = time.monotonic() + patience
+    while (opened := _lock_current_file(path, required=required)) is None:
+        if time.monotonic() >= deadline:
+            msg = (
+                f"memory: another process has held {path} for {patience:g} s; "
+                "check whether another request to this client is still running"
+            )
+            raise ProtocolError(msg)
+        time.sleep(_POLL_SECONDS)
+    return opened
+
+
+def _lock_current_file(path: Path, *, required: bool) -> tuple[int, bool] | None:
+    """Call `_try_lock` again as long as a holder has just deleted the file."""
+    for _ in range(_MAX_REOPENINGS):
+        try:
+            return _try_lock(path, required=required)
+        except OSError as error:
+            if error.errno != errno.ESTALE:
+                raise
+    return _try_lock(path, required=required)
+
+
+def _try_lock(path: Path, *, required: bool) -> tuple[int, bool] | None:
+    """Open and lock a file like `_wait_for_lock`; return None if the lock is held.
+
+    A file that was deleted in the meantime raises ``ESTALE``, as NFS does by itself.
+    """
+    with ExitStack() as stack:
+        fd = open_no_follow(path, os.O_RDWR | os.O_CREAT)
+        stack.callback(_close, fd)
+        try:
+            if not lock_descriptor(fd, blocking=False):
+                return None
+            is_locked = True
+        except OSError as error:
+            if required or error.errno == errno.ESTALE:
+                raise
+            is_locked = False
+        if not _is_same_file(fd, path):
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(path))
+        stack.pop_all()
+        return fd, is_locked
+
+
+def _close(fd: int) -> None:
+    with suppress(OSError):  # NFS can report a deleted file here; nothing was written
+        os.close(fd)
 
 
 def _try_unlink(path: Path) -> bool:

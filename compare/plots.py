@@ -20,7 +20,7 @@ _COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR}
 
 
 def draw_metrics(results: Measurements, folder: Path) -> None:
-    """Write a plot of each metric that is not constant to a folder."""
+    """Write a plot of each metric that is not constant, as PNG and as PDF."""
     extras.load("matplotlib", "plots", "Plotting")
     task = _describe_task(results)
     taken: set[str] = set()
@@ -33,9 +33,14 @@ def draw_metrics(results: Measurements, folder: Path) -> None:
             stem += f".{number}"
         taken.add(stem.casefold())
         panels = _create_panels(results, metric)
-        path = folder / f"{stem}.png"
         draw_panels(
-            path, panels, size=(5.0, 3.8), nested=True, colors=_COLORS, task=task
+            folder / f"{stem}.png",
+            panels,
+            size=(5.0, 3.8),
+            nested=True,
+            colors=_COLORS,
+            task=task,
+            with_pdf=True,
         )
 
 

@@ -154,6 +154,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _simulate(arguments[1:])
     parser = _parser()
     first = arguments[0] if arguments else ""
+    if first == "report" and not os.path.isfile(first):
+        hint = "did you mean fl-lowrank simulate report? See --help."
+        parser.exit(2, f"{parser.prog}: error: unknown command report; {hint}\n")
     if first.isalpha() and not os.path.exists(first):
         parser.reject_name("command or file", first, ("compare", "simulate"))
     options = parser.parse_args(command.normalize_flags(arguments))

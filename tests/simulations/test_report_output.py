@@ -11,6 +11,7 @@ from matplotlib.figure import Figure
 from rich.console import Console
 
 import simulations
+from fl_lowrank.__main__ import main as run_program
 from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 from simulations.common.console import create_console
 from simulations.config import Settings
@@ -155,3 +156,11 @@ def test_a_progress_bar_cuts_nothing_off_in_80_columns(name, monkeypatch):
     shown = show_rounds(name, 2, is_terminal=True)
     for part in name, "round 2/3", "(round 1: accuracy 10.0%  loss 1.000)":
         assert part in shown
+
+
+def test_report_suggests_its_whole_command(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "report").mkdir()  # as after compare --out report
+    with pytest.raises(SystemExit, match="2"):
+        run_program(["report", "runs/mine"])
+    assert "did you mean fl-lowrank simulate report?" in capsys.readouterr().err

@@ -82,7 +82,8 @@ def _create_parser() -> argparse.ArgumentParser:
     add("--no-control", dest="control", action="store_false",
         help="skip the noise control, a run per seed that only rounds the updates")
     add("--presets", nargs="*", default=["default", "compact"], metavar="NAME",
-        help="the presets to try, perhaps none (default: default compact)")
+        help="the presets to compare with plain Flower; --presets without a name tries "
+        "no preset (default: both 'default' and 'compact')")
     add_list("--uplink", dest="uplinks", metavar="SPEC",
         help="also try this compressor of updates, e.g. 'topk(fraction=0.01)'")
     add_list("--downlink", dest="downlinks", metavar="SPEC",

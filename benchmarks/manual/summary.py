@@ -282,8 +282,9 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
     return (
         f"- {cpu_time}: several times that of plain Flower, if clients train only "
         "briefly.\n"
-        f"- {_link('RAM', 'ram-and-cpu-time', '../')}: with GPT-2, {server:.0%} of "
-        f"plain Flower's on the server, and {client:.0%} on a client.\n"
+        f"- {_link('RAM', 'ram-and-cpu-time', '../')}: in a run with GPT-2, the "
+        f"server's peak RAM was {server:.0%} of the peak with plain Flower. A client's "
+        f"peak RAM was {client:.0%} of the peak with plain Flower.\n"
         f"- {_describe_import_cost(results['fresh-processes'])}\n"
     )
 

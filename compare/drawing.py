@@ -22,10 +22,11 @@ BASELINE_COLOR = "black"
 DEFAULT_COLOR = "tab:red"
 #: Approximate number of markers on a long curve.
 _NUM_MARKED = 12
-_FEW_DECADES = 1e3
 _MARKERS = "osD^vP*X<>"
 _LINES = ("-", "--", "-.", ":")
-_TRUETYPE = 42  # the number of this font type in PostScript
+#: Vector formats embed TrueType fonts (type 42), since publishers reject matplotlib's
+#: Type 3. A figure keeps its size, even if the user's matplotlibrc crops figures.
+_SAVING: dict[Any, Any] = {"pdf.fonttype": 42, "ps.fonttype": 42, "savefig.bbox": None}
 
 
 @dataclass(frozen=True)
@@ -70,15 +71,13 @@ def draw_panels(
     colors: Mapping[str, str] | None = None,
     task: str = "",
     with_pdf: bool = False,
-    metadata: Mapping[str, str] | None = None,
 ) -> None:
     """Draw a grid of panels; curves with the same name have the same style in each.
 
     ``size`` is the size of one panel in inches. The font size is 10 points. With
     ``nested``, each curve is thinner than the last, so that equal curves stay visible.
     ``colors`` is as in `choose_styles`. ``task`` is the line above the panels.
-    ``with_pdf`` also saves the figure as a PDF of the same name. ``metadata`` is
-    stored in the file at ``path``.
+    ``with_pdf`` also saves the figure as a PDF of the same name.
     """
     names = list(dict.fromkeys(name for panel in panels for name in panel.curves))
     num_columns = min(len(panels), num_columns)
@@ -90,35 +89,52 @@ def draw_panels(
             look.update(linewidth=width, marker="o", markersize=2 * width + 1)
     legend = [all_axes[0].plot([], [], **looks[x], label=x)[0] for x in names]
     for axes, panel in zip(all_axes, panels, strict=False):
-        for name, curve in panel.curves.items():
-            places = _marker_positions(names.index(name), len(names), np.size(curve.x))
-            _draw(axes, curve, looks[name], places)
-        if panel.mark is not None:
-            axes.axhline(panel.mark, color="grey", linewidth=1)
-        axes.set(title=panel.title, xlabel=panel.xlabel, ylabel=panel.ylabel)
-        make_literal(axes.title, axes.xaxis.label, axes.yaxis.label)
-        scale_axes(axes, panel.log)
-        axes.grid(alpha=0.3)
+        draw_panel(axes, panel, looks)
     write_task(figure, task)
     write_legend(figure, legend)
-    save_figure(figure, path, dpi, metadata)
-    if with_pdf:
-        figure.set_layout_engine("none")  # reuse the layout, which is slow to compute
-        save_figure(figure, path.with_suffix(".pdf"), dpi)
+    save_figure(figure, path, dpi, with_pdf=with_pdf)
+
+
+def draw_panel(
+    axes: Axes,
+    panel: Panel,
+    looks: Mapping[str, dict[str, Any]],
+    *,
+    is_narrow: bool = False,
+) -> None:
+    """Draw a panel's curves in the styles of `choose_styles`, and label its axes."""
+    names = list(looks)
+    for name, curve in panel.curves.items():
+        places = _marker_positions(names.index(name), len(names), np.size(curve.x))
+        _draw(axes, curve, looks[name], places)
+    if panel.mark is not None:
+        axes.axhline(panel.mark, color="grey", linewidth=1)
+    axes.set(title=panel.title, xlabel=panel.xlabel, ylabel=panel.ylabel)
+    make_literal(axes.title, axes.xaxis.label, axes.yaxis.label)
+    scale_axes(axes, panel.log, is_narrow=is_narrow)
+    axes.grid(alpha=0.3)
 
 
 def save_figure(
-    figure: Figure, path: Path, dpi: int, metadata: Mapping[str, str] | None = None
+    figure: Figure,
+    path: Path,
+    dpi: int,
+    metadata: Mapping[str, str] | None = None,
+    *,
+    with_pdf: bool = False,
 ) -> None:
-    """Save a figure in the format of the path's suffix.
+    """Save a figure in the format of the path's suffix, with ``metadata`` in the file.
 
-    Vector formats embed TrueType fonts, since publishers reject matplotlib's Type 3.
+    ``with_pdf`` also saves a PDF of the same name.
     """
     from matplotlib import rc_context
 
     path.parent.mkdir(parents=True, exist_ok=True)
-    with rc_context({"pdf.fonttype": _TRUETYPE, "ps.fonttype": _TRUETYPE}):
+    with rc_context(_SAVING):
         figure.savefig(path, dpi=dpi, metadata=metadata)
+        if with_pdf:
+            figure.set_layout_engine("none")  # reuse the layout, which is slow
+            figure.savefig(path.with_suffix(".pdf"), dpi=dpi)
 
 
 def new_figure(
@@ -150,14 +166,17 @@ def _draw(
     axes.errorbar(curve.x, curve.y, curve.deviation, **bars, **look, markevery=places)
 
 
-def scale_axes(axes: Axes, log: str) -> None:
-    """Make the axes named in ``log`` logarithmic, and choose the ticks."""
+def scale_axes(axes: Axes, log: str, *, is_narrow: bool = False) -> None:
+    """Make the axes named in ``log`` logarithmic, and choose the ticks.
+
+    With ``is_narrow``, a logarithmic axis gets fewer ticks, to fit a paper's column.
+    """
     from matplotlib.ticker import MaxNLocator
 
     for name, axis in (("x", axes.xaxis), ("y", axes.yaxis)):
         if name in log:
             axes.set(**{f"{name}scale": "log"})
-            _write_plain_ticks(axis)
+            _write_plain_ticks(axis, is_narrow=is_narrow)
         elif name == "x":  # rounds, or epochs
             axis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
 
@@ -200,18 +219,23 @@ def _marker_positions(curve: int, count: int, num_points: int) -> tuple[int, int
     return step * curve // count, step
 
 
-def _write_plain_ticks(axis: Axis) -> None:
+def _write_plain_ticks(axis: Axis, *, is_narrow: bool) -> None:
     """Put ticks at 1, 2, 5, 10, ... on a log axis, or at powers of 10 on a long one."""
     from matplotlib.ticker import (
-        AutoLocator,
         LogLocator,
+        MaxNLocator,
         NullFormatter,
         StrMethodFormatter,
     )
 
     low, high = axis.get_view_interval()
-    subs = (1.0, 2.0, 5.0) if high < _FEW_DECADES * low else (1.0,)
-    is_short = high < 5 * low  # such an axis may contain none of these ticks
-    axis.set_major_locator(AutoLocator() if is_short else LogLocator(subs=subs))
+    if high < 5 * low:  # such an axis may contain none of these ticks
+        num_bins = 4 if is_narrow else "auto"
+        axis.set_major_locator(MaxNLocator(num_bins, steps=[1, 2, 2.5, 5, 10]))
+    elif high >= 1000 * low:
+        axis.set_major_locator(LogLocator())
+    else:
+        is_crowded = is_narrow and high >= 100 * low
+        axis.set_major_locator(LogLocator(subs=(1, 3) if is_crowded else (1, 2, 5)))
     axis.set_major_formatter(StrMethodFormatter("{x:g}"))
     axis.set_minor_formatter(NullFormatter())

@@ -8,10 +8,17 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
     from matplotlib.figure import Figure
+    from matplotlib.font_manager import FontProperties
+    from matplotlib.legend import Legend
     from matplotlib.lines import Line2D
     from matplotlib.text import Text
 
 _CHARACTERS_PER_INCH = 12.7  # at a font size of up to 10 points
+_POINTS_PER_INCH = 72
+#: The share of a figure's width that the entries of its legend may fill.
+_LEGEND_SHARE = 0.93
+#: Lengths in a legend, in font sizes. The sample of a line shows a whole dash pattern.
+_HANDLE, _HANDLE_GAP, _COLUMN_GAP = 3.2, 0.6, 1.5
 
 
 def make_literal(*texts: Text) -> None:
@@ -19,16 +26,20 @@ def make_literal(*texts: Text) -> None:
 
     A character that the fonts lack becomes an escape sequence instead of an empty box.
     """
+    for text in texts:
+        shown = _escape_missing(text.get_text(), text.get_fontproperties())
+        text.set(text=shown, parse_math=False, usetex=False)
+
+
+def _escape_missing(text: str, font: FontProperties) -> str:
     from matplotlib.font_manager import FontProperties, findfont, get_font
 
-    for text in texts:
-        families = (FontProperties(family=[name]) for name in text.get_fontfamily())
-        fonts = [get_font(findfont(family)) for family in families]
-        shown = text.get_text()
-        for character in set(shown) - {"\n"}:
-            if not any(font.get_char_index(ord(character)) for font in fonts):
-                shown = shown.replace(character, ascii(character)[1:-1])
-        text.set(text=shown, parse_math=False, usetex=False)
+    families = (FontProperties(family=[name]) for name in font.get_family())
+    faces = [get_font(findfont(family)) for family in families]
+    for character in set(text) - {"\n"}:
+        if not any(face.get_char_index(ord(character)) for face in faces):
+            text = text.replace(character, ascii(character)[1:-1])
+    return text
 
 
 def wrap_label(label: str, width: int) -> str:
@@ -44,20 +55,54 @@ def write_task(figure: Figure, task: str) -> None:
         make_literal(figure.suptitle(wrap_label(task, room), fontsize="medium"))
 
 
-def write_legend(figure: Figure, lines: Sequence[Line2D]) -> None:
-    """Put the legend below the panels, where long names do not shrink the plots."""
-    room = int(_CHARACTERS_PER_INCH * figure.get_figwidth())
-    names = [wrap_label(str(line.get_label()), 2 * room // 3) for line in lines]
-    width = max(max(map(len, name.splitlines())) for name in names) + 8
-    columns = min(max(1, room // width), len(names))
+def write_legend(
+    figure: Figure, lines: Sequence[Line2D], fontsize: float | str = "small"
+) -> Legend:
+    """Put the legend below the panels, in as many columns as the figure's width allows.
+
+    A name that is too wide for a single column is wrapped.
+    """
+    from matplotlib.font_manager import FontProperties
+
+    font = FontProperties(size=fontsize)
+    room = _LEGEND_SHARE * _POINTS_PER_INCH * figure.get_figwidth()
+    handle = (_HANDLE + _HANDLE_GAP) * font.get_size_in_points()
+    gap = _COLUMN_GAP * font.get_size_in_points()
+    names = [_fit_label(str(line.get_label()), font, room - handle) for line in lines]
+    width = handle + max(_measure_width(name, font) for name in names)
     # The names are set afterwards, as matplotlib hides those with a leading underscore.
-    blanks = [" "] * len(lines)
     legend = figure.legend(
-        lines, blanks, loc="outside lower center", fontsize="small", ncols=columns
+        lines,
+        [" "] * len(lines),
+        loc="outside lower center",
+        prop=font,
+        ncols=min(max(1, int((room + gap) / (width + gap))), len(names)),
+        handlelength=_HANDLE,
+        handletextpad=_HANDLE_GAP,
+        columnspacing=_COLUMN_GAP,
     )
     for text, name in zip(legend.get_texts(), names, strict=True):
         text.set_text(name)
         make_literal(text)
+    return legend
+
+
+def _fit_label(label: str, font: FontProperties, room: float) -> str:
+    """Wrap a label until no line is wider than ``room`` points."""
+    label = wrapped = _escape_missing(label, font)
+    length = len(label)
+    while length > 1 and (width := _measure_width(wrapped, font)) > room:
+        length = max(1, int(max(map(len, wrapped.splitlines())) * room / width))
+        wrapped = wrap_label(label, length)
+    return wrapped
+
+
+def _measure_width(text: str, font: FontProperties) -> float:
+    """Return the width of a text's widest line, in points."""
+    from matplotlib.textpath import text_to_path
+
+    measure = text_to_path.get_text_width_height_descent
+    return max(measure(line, font, ismath=False)[0] for line in text.split("\n"))
 
 
 def describe_seeds(seeds: Iterable[int]) -> str:

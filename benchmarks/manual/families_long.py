@@ -10,6 +10,7 @@ from fl_lowrank.compare import drawing
 from simulations.experiments.families import FAMILIES_LONG
 from simulations.experiments.tradeoff import BASELINE
 from simulations.report.task_line import describe_task
+from simulations.report.traffic_figure import plot_traffic
 
 from .picture import DIGEST_KEY, compute_digest
 from .results import (
@@ -82,15 +83,12 @@ def draw_curves(results: Results, path: Path) -> None:
             for name in ("megabytes", "accuracy")
         )
         curves[setting] = drawing.Curve(megabytes, accuracy)
-    labels = "Uplink + downlink traffic (MB, log scale)", "Test accuracy (%)"
-    drawing.draw_panels(
-        path,
-        [drawing.Panel(*labels, curves, log="x")],
-        size=(8.5, 4.5),
-        colors={BASELINE: drawing.BASELINE_COLOR, "default": drawing.DEFAULT_COLOR},
-        task=describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS),
-        metadata={DIGEST_KEY: compute_digest(results, "accuracy", "up", "down")},
-    )
+    colors = {BASELINE: drawing.BASELINE_COLOR, "default": drawing.DEFAULT_COLOR}
+    figure = plot_traffic(curves, "Test accuracy (%)", colors, size=(5.6, 2.8))
+    task = describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS)
+    figure.suptitle(task, fontsize=7)
+    digest = compute_digest(results, "accuracy", "up", "down")
+    drawing.save_figure(figure, path, 200, {DIGEST_KEY: digest})
 
 
 FAMILIES_ON_RAY = Benchmark(

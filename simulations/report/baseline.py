@@ -15,7 +15,7 @@ from ..storage.results import DURATION_SETTINGS, RunFolder, changed_settings
 from .summary import Summary, read_summary
 
 NAME = "plain Flower"
-SOURCE = f"{NAME}: a stored run of fl-lowrank simulate --uplink none."
+SOURCE = "a stored run of fl-lowrank simulate --uplink none."
 _FOLDER = Path(__file__).parents[1] / "experiments" / "uncompressed"
 #: Compression settings: only these may differ between a run and the baseline.
 COMPRESSION_SETTINGS = {

@@ -15,10 +15,12 @@ from fl_lowrank.compare.drawing import (
     Curve,
     Panel,
     draw_panels,
+    save_figure,
 )
 
-from .summary import METRIC_NAMES, Summary
+from .summary import METRIC_NAMES, Summary, choose_metrics
 from .task_line import describe_rows
+from .traffic_figure import DPI, plot_traffic
 
 _FEW_HOURS = 3.0  # runs up to this length are plotted in minutes
 
@@ -33,7 +35,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
     saved as a PDF.
     """
     half = max(summary.num_rounds for summary in summaries) / 2
-    metric = "loss" if all(summary.is_text for summary in summaries) else "accuracy"
+    metric = choose_metrics(summaries)[0]
     rounds: dict[str, Curve] = {}
     at_end: dict[str, Curve] = {}
     by_up: dict[str, Curve] = {}
@@ -67,6 +69,18 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
         ]
     colors, task = _choose_colors(summaries), describe_rows(summaries)
     draw_panels(path, panels, colors=colors, task=task, with_pdf=True)
+
+
+def write_traffic(path: Path, summaries: Sequence[Summary]) -> None:
+    """Save the figure for a paper, also as a PDF; language models show their loss."""
+    metric = choose_metrics(summaries)[0]
+    curves = {}
+    for summary in summaries:
+        shown = summary.evaluated_rounds > 0
+        by_seed = _read_quality(summary, metric)[:, shown]
+        curves[summary.name] = _average_seeds(summary.megabytes_sent[shown], by_seed)
+    figure = plot_traffic(curves, _name_axis(metric), _choose_colors(summaries))
+    save_figure(figure, path, DPI, with_pdf=True)
 
 
 def write_picture(path: Path, summaries: Sequence[Summary]) -> None:

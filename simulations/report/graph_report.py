@@ -51,5 +51,5 @@ def draw(root: Path, summaries: Sequence[Summary]) -> None:
         if summary.graph["edges"]
     }
     for summary in graphs.values():
-        write_graph(root / f"graph-{summary.name}.png", summary)
+        write_graph(root / f"graph-{summary.label}.png", summary)
     write_curves(root / "curves.png", summaries)

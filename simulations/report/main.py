@@ -22,10 +22,11 @@ from ..errors import SimulationError
 from .array_report import array_table
 from .baseline import SOURCE, baseline_of
 from .differences import Difference, find_baseline, subtract_baseline
-from .figures import write_figure, write_picture
+from .figures import write_figure, write_picture, write_traffic
 from .graph_report import draw, graph_table
 from .notes import notes
 from .overhead import estimate_network_ratio
+from .own_names import rename_rows
 from .partition_figure import write_partition_figure
 from .spreadsheet import list_graph_rows, list_rows, write_csv
 from .summary import (
@@ -47,13 +48,19 @@ _UNNAMED = IDENTITY, AUTO
 
 
 def write_report(
-    root: Path, console: Console, level: float = _LEVEL, *, arrays: bool = False
+    root: Path,
+    console: Console,
+    level: float = _LEVEL,
+    *,
+    arrays: bool = False,
+    picture: Path | None = None,
 ) -> None:
     """Print the tables of an experiment, and save them and its plots in its folder.
 
     `level` is the target accuracy: the report shows the first round that reaches it.
     If no setting does, the target follows from the best one.
     `arrays` adds a table of the bytes of each array in a client's message.
+    `picture` is a further file, for the overview of `write_picture`.
     """
     summaries = read_summaries(root)
     if not summaries:
@@ -61,22 +68,47 @@ def write_report(
             f"{root} holds no run with an evaluated round; expected a results folder "
             "of fl-lowrank simulate."
         )
-    with_graph = [summary for summary in summaries if summary.graph]
-    if with_graph:
-        if len(with_graph) < len(summaries):
-            raise SimulationError(
-                f"{root} holds both federated and decentralised runs; pass a folder "
-                "with one kind only."
-            )
-        console.print(graph_table(summaries))
-        for note in describe_unlike_runs(summaries):
-            console.print(Text(note))
-        with _skip_locked_file(console):
-            write_csv(root / "summary.csv", list_graph_rows(summaries))
-        with _skip_locked_file(console):
-            draw(root, summaries)
-        return
-    baseline = baseline_of(summaries)
+    has_graph = any(summary.graph for summary in summaries)
+    if has_graph and not all(summary.graph for summary in summaries):
+        raise SimulationError(
+            f"{root} holds both federated and decentralised runs; pass a folder "
+            "with one kind only."
+        )
+    baseline = None if has_graph else baseline_of(summaries)
+    rows, warning = rename_rows(root, [*summaries, baseline] if baseline else summaries)
+    summaries = rows[: len(summaries)]
+    if has_graph:
+        _report_decentralised(root, console, summaries)
+    else:
+        baseline = rows[-1] if baseline else None
+        _report_federated(root, console, summaries, baseline, level, arrays=arrays)
+    if picture is not None:
+        write_picture(picture, summaries)
+    if warning:
+        console.print(Text(warning), soft_wrap=True)
+
+
+def _report_decentralised(
+    root: Path, console: Console, summaries: Sequence[Summary]
+) -> None:
+    console.print(graph_table(summaries))
+    for note in describe_unlike_runs(summaries):
+        console.print(Text(note))
+    with _skip_locked_file(console):
+        write_csv(root / "summary.csv", list_graph_rows(summaries))
+    with _skip_locked_file(console):
+        draw(root, summaries)
+
+
+def _report_federated(
+    root: Path,
+    console: Console,
+    summaries: Sequence[Summary],
+    baseline: Summary | None,
+    level: float,
+    *,
+    arrays: bool,
+) -> None:
     rows = [*summaries, baseline] if baseline else summaries
     target = _choose_target(rows, level)
     tables = _training_table(rows, target), _balanced_table(rows), _paired_table(rows)
@@ -84,7 +116,7 @@ def write_report(
         console.print(table)
         console.print()
     console.print(_communication_table(rows))
-    for note in [*notes(rows), *([SOURCE] if baseline else [])]:
+    for note in [*notes(rows), *([f"{baseline.name}: {SOURCE}"] if baseline else [])]:
         console.print(Text(note))
     for summary in summaries if arrays else ():
         console.print()
@@ -93,6 +125,8 @@ def write_report(
         write_csv(root / "summary.csv", list_rows(rows, target))
     with _skip_locked_file(console):
         write_figure(root / "plot.png", rows)
+    with _skip_locked_file(console):
+        write_traffic(root / "traffic.png", rows)
     with _skip_locked_file(console):
         write_partition_figure(root / "partition.png", summaries)
     with _skip_locked_file(console):
@@ -230,11 +264,18 @@ def _paired_table(summaries: Sequence[Summary]) -> ResultTable | None:
         caption += "\n-: no baseline has these settings, seeds and rounds."
     unit, digits = ("", 4) if metrics == ["loss"] else ("\n(points)", 2)
     headers = [*(METRIC_NAMES[key] + unit for key in metrics), "Paired seeds"]
-    table = ResultTable(headers, caption, title=f"Difference to {IDENTITY}")
+    title = f"Difference to {_name_baseline(summaries)}"
+    table = ResultTable(headers, caption, title=title)
     for (summary, found), count in zip(rows, counts, strict=True):
         cells = (_format_difference(difference, digits) for difference in found)
         table.add_row(_label(summary), *cells, str(count))
     return table
+
+
+def _name_baseline(summaries: Sequence[Summary]) -> str:
+    """Return the user's name for the only row with ``identity()``, or that spec."""
+    first, *others = (s for s in summaries if s.settings.get("uplink") == IDENTITY)
+    return first.name if first.renamed_from and not others else IDENTITY
 
 
 def _format_difference(difference: Difference | None, digits: int) -> str:
@@ -290,7 +331,7 @@ def _communication_table(summaries: Sequence[Summary]) -> ResultTable:
 def _label(summary: Summary) -> str:
     """Return the setting's name, with the downlink spec if it is a custom one."""
     downlink = summary.settings.get("downlink", AUTO)
-    is_implied = downlink in _UNNAMED or downlink in summary.name
+    is_implied = downlink in _UNNAMED or downlink in summary.label
     return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
 
@@ -314,7 +355,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = command.Parser(
         prog="fl-lowrank simulate report",
         description="Print the tables of an experiment and redraw its plots, from its "
-        "result files.",
+        "result files. A file labels.json in the folder renames rows, as in "
+        '{"default": "Ours"}.',
     )
     parser.add_argument(
         "root", type=Path, help="results folder of an experiment, e.g. runs/NAME"
@@ -341,8 +383,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def report() -> None:
         found = parser.parse_args(command.normalize_flags(argv))
-        write_report(found.root, create_console(), found.level, arrays=found.arrays)
-        if found.picture is not None:
-            write_picture(found.picture, read_summaries(found.root))
+        write_report(
+            found.root,
+            create_console(),
+            found.level,
+            arrays=found.arrays,
+            picture=found.picture,
+        )
 
     return run_command(report)

@@ -58,12 +58,12 @@ def _escape_formula(value: str | float | None) -> str | float | None:
 
 def _describe_setting(summary: Summary, keys: Sequence[str]) -> Row:
     settings = {key: summary.settings.get(key) for key in keys}
-    return {"setting": summary.name, **settings, "num_seeds": len(summary.runs)}
+    return {"setting": summary.label, **settings, "num_seeds": len(summary.runs)}
 
 
 def _describe_quality(summary: Summary, summaries: Sequence[Summary]) -> Row:
     baseline = find_baseline(summary, summaries)
-    row: Row = {"baseline": baseline.name if baseline else None}
+    row: Row = {"baseline": baseline.label if baseline else None}
     for metric in ("accuracy", BALANCED, "loss"):
         is_known = summary.has_metric(metric)
         row[metric] = float(summary.read_results(metric).mean()) if is_known else None

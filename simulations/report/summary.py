@@ -58,6 +58,8 @@ class Summary:
         The samples by client and class with the lowest seed; empty if unknown.
     file_versions : Sequence of Mapping
         For each run, the hashes of the user's files, by file and first round.
+    renamed_from : str
+        The row's label, if `name` is the user's own from labels.json; otherwise empty.
     """
 
     name: str
@@ -70,6 +72,12 @@ class Summary:
     test_class_counts: tuple[int, ...] = ()
     label_counts: Sequence[Sequence[int]] = ()
     file_versions: Sequence[Mapping[str, Mapping[float, str]]] = ()
+    renamed_from: str = ""
+
+    @property
+    def label(self) -> str:
+        """The label that the command has given the row, whatever the user calls it."""
+        return self.renamed_from or self.name
 
     @property
     def settings(self) -> Mapping[str, Any]:

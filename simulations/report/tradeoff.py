@@ -48,13 +48,14 @@ class Baseline(NamedTuple):
     megabytes: float
     value: float
     metric: str = "accuracy"
+    name: str = BASELINE
 
     def describe(self) -> str:
         """Return the entry of the legend."""
         value = f"{self.value:.3f}" if self.metric == "loss" else f"{self.value:.1%}"
         digits = 2 if self.megabytes < 10 else 0
         return (
-            f"uncompressed ({METRIC_NAMES[self.metric].lower()} {value}, "
+            f"{self.name} ({METRIC_NAMES[self.metric].lower()} {value}, "
             f"{self.megabytes:,.{digits}f} MB)"
         )
 
@@ -65,10 +66,10 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
     Each value of a repeated flag, as in the row "default, lr=0.1", gets its own figure.
     """
     groups: dict[str, list[Summary]] = {}
-    if not any(split_label(summary.name)[0] == BASELINE for summary in summaries):
+    if not any(split_label(summary.label)[0] == BASELINE for summary in summaries):
         return []
     for summary in summaries:
-        name, variant = split_label(summary.name)
+        name, variant = split_label(summary.label)
         if name in SIZES or _COMPRESSOR.search(name):
             groups.setdefault(variant, []).append(summary)
     written: list[Path] = []
@@ -81,7 +82,8 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
         stem = f"tradeoff-{number}-{folder_name(variant)}" if variant else "tradeoff"
         paths = [root / f"{stem}.png", root / f"{stem}.pdf"]
         value = float(baseline.read_results(metric).mean())
-        plain = Baseline(baseline.bytes_up / 1e6, value, metric)
+        name = baseline.name if baseline.renamed_from else BASELINE
+        plain = Baseline(baseline.bytes_up / 1e6, value, metric, name)
         draw_tradeoff(paths, lines, plain, f"{describe_rows(rows)}\n{variant}".strip())
         written += paths
     return written
@@ -93,7 +95,8 @@ def _collect_lines(
     lines: dict[str, list[Point]] = {}
     for row in rows:
         if found := subtract_baseline(row, summaries, metric):
-            family, label = _place_row(split_label(row.name)[0])
+            family, label = _place_row(split_label(row.label)[0])
+            label = row.name if row.renamed_from else label
             point = Point(label, row.bytes_up / 1e6, found.mean, found.standard_error)
             lines.setdefault(family, []).append(point)
     return lines

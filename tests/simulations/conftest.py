@@ -4,6 +4,7 @@ import shlex
 import sys
 
 import pytest
+from matplotlib.figure import Figure
 
 from simulations.runner import main
 from simulations.runner.in_process import train_over_loopback
@@ -33,3 +34,11 @@ def simulate(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(main, "ENGINES", {"loopback": execute})
     monkeypatch.setattr(main, "write_report", lambda *_: None)
     return run_command
+
+
+@pytest.fixture
+def figures(monkeypatch) -> dict[str, Figure]:
+    """Collect the figures by file name, without the time that rendering takes."""
+    saved = {}
+    monkeypatch.setattr(Figure, "savefig", lambda f, p, **_: saved.update({p.name: f}))
+    return saved

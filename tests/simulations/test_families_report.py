@@ -29,6 +29,7 @@ def test_another_task_gets_a_note_on_the_tuning(command, has_note, tmp_path):
     assert ("tuned for equal bytes" in arguments.note) == has_note
 
 
+@pytest.mark.usefixtures("figures")
 def test_the_table_averages_the_reported_errors(tmp_path):
     for name, errors in {
         "lossy/seed-0": {1: 0.5, 2: 1.0},

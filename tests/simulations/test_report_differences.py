@@ -2,59 +2,13 @@
 
 from __future__ import annotations
 
-import csv
-import io
-import json
 from pathlib import Path
 
 import pytest
-from matplotlib.figure import Figure
-from rich.console import Console
 
-from simulations.config import default_run_config
 from simulations.experiments import EXPERIMENTS
-from simulations.report.main import write_report
-from simulations.storage.results import RunFolder, folder_name, write_names
-
-PLAIN = "identity()"
-
-
-@pytest.fixture
-def figures(monkeypatch) -> dict[str, Figure]:
-    """Collect the figures by file name, without the time that rendering takes."""
-    saved = {}
-    monkeypatch.setattr(Figure, "savefig", lambda f, p, **_: saved.update({p.name: f}))
-    return saved
-
-
-def write_row(root, name, by_seed, *, rounds=2, counts=(), size=100, **settings):
-    """Write runs with a constant accuracy, of which the balanced one is half."""
-    write_names(root, {folder_name(name): name})
-    for seed, accuracy in by_seed.items():
-        path = root / folder_name(name) / f"seed-{seed}"
-        entry = {"accuracy": accuracy, "loss": 1 - accuracy}
-        if counts:
-            entry["balanced_accuracy"] = accuracy / 2
-        RunFolder.named(str(path)).write_rounds(
-            [
-                entry | {"round": i, "bytes_up": size * bool(i)}
-                for i in range(rounds + 1)
-            ]
-        )
-        config = default_run_config() | settings | {"seed": seed, "num-rounds": rounds}
-        partition = {"test_class_counts": counts} if counts else {}
-        (path / "config.json").write_text(json.dumps({"run_config": config}))
-        (path / "partition.json").write_text(json.dumps(partition))
-
-
-def report(root: Path) -> tuple[str, dict[str, dict]]:
-    """Return the printed words, and the rows of summary.csv by setting."""
-    shown = io.StringIO()
-    write_report(root, Console(file=shown, width=80))
-    with (root / "summary.csv").open(encoding="utf-8", newline="") as file:
-        rows = list(csv.DictReader(file, quoting=csv.QUOTE_NONNUMERIC))
-    text = " ".join(shown.getvalue().replace("│", " ").split())
-    return text, {row["setting"]: row for row in rows}
+from simulations.storage.results import RunFolder
+from tests.support.reports import PLAIN, report, write_row
 
 
 def test_differences_pair_the_common_seeds(tmp_path, figures):
@@ -164,7 +118,8 @@ def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
         more = {"size": (i + 1) * 500_000, "uplink": run.settings.uplink}
         write_row(tmp_path, run.setting, {0: 0.9 - i / 100}, counts=counts, **more)
     report(tmp_path)
-    assert set(figures) == {"plot.png", "plot.pdf", "tradeoff.png", "tradeoff.pdf"}
+    stems = "plot", "traffic", "tradeoff"
+    assert set(figures) == {f"{x}.{suffix}" for x in stems for suffix in ("png", "pdf")}
     lines, names = figures["tradeoff.png"].axes[0].get_legend_handles_labels()
     metric = "balanced accuracy 45.0%" if counts else "test accuracy 90.0%"
     assert names[0] == f"uncompressed ({metric}, 1.00 MB)"
@@ -188,4 +143,4 @@ def test_each_repeated_value_gets_a_tradeoff(experiment, stems, tmp_path, figure
     for run in EXPERIMENTS[experiment].comparing({"lr": [0.1, 0.2]}).runs({}, None):
         write_row(tmp_path, run.setting, {0: 0.5}, **run.settings.to_run_config())
     report(tmp_path)
-    assert {Path(name).stem for name in figures} == {"plot", *stems}
+    assert {Path(name).stem for name in figures} == {"plot", "traffic", *stems}

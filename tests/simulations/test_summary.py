@@ -45,6 +45,7 @@ def _write_run(
         ([[0.1] * 3, [0.1] * 9], "mean of the last 2 to 5 evaluations"),
     ],
 )
+@pytest.mark.usefixtures("figures")
 def test_the_caption_counts_the_averaged_evaluations(runs, caption, tmp_path) -> None:
     for number, accuracies in enumerate(runs):
         _write_run(tmp_path / str(number) / "seed-0", accuracies)

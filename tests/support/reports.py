@@ -1,0 +1,46 @@
+"""Handmade result folders, and their reports."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+from pathlib import Path
+
+from rich.console import Console
+
+from simulations.config import default_run_config
+from simulations.report.main import write_report
+from simulations.storage.results import RunFolder, folder_name, write_names
+
+PLAIN = "identity()"
+
+
+def write_row(root, name, by_seed, *, rounds=2, counts=(), size=100, **settings):
+    """Write runs with a constant accuracy, of which the balanced one is half."""
+    write_names(root, {folder_name(name): name})
+    for seed, accuracy in by_seed.items():
+        path = root / folder_name(name) / f"seed-{seed}"
+        entry = {"accuracy": accuracy, "loss": 1 - accuracy}
+        if counts:
+            entry["balanced_accuracy"] = accuracy / 2
+        RunFolder.named(str(path)).write_rounds(
+            [
+                entry | {"round": i, "bytes_up": size * bool(i)}
+                for i in range(rounds + 1)
+            ]
+        )
+        config = default_run_config() | settings | {"seed": seed, "num-rounds": rounds}
+        partition = {"test_class_counts": counts} if counts else {}
+        (path / "config.json").write_text(json.dumps({"run_config": config}))
+        (path / "partition.json").write_text(json.dumps(partition))
+
+
+def report(root: Path) -> tuple[str, dict[str, dict]]:
+    """Return the printed words, and the rows of summary.csv by setting."""
+    shown = io.StringIO()
+    write_report(root, Console(file=shown, width=80))
+    with (root / "summary.csv").open(encoding="utf-8", newline="") as file:
+        rows = list(csv.DictReader(file, quoting=csv.QUOTE_NONNUMERIC))
+    text = " ".join(shown.getvalue().replace("│", " ").split())
+    return text, {row["setting"]: row for row in rows}

@@ -220,7 +220,7 @@ def _marker_positions(curve: int, count: int, num_points: int) -> tuple[int, int
 
 
 def _write_plain_ticks(axis: Axis, *, is_narrow: bool) -> None:
-    """Put ticks at 1, 2, 5, 10, ... on a log axis, or at powers of 10 on a long one."""
+    """Put ticks at 1, 2, 5, 10, ... on a log axis, or fewer ticks on a long one."""
     from matplotlib.ticker import (
         LogLocator,
         MaxNLocator,
@@ -230,8 +230,8 @@ def _write_plain_ticks(axis: Axis, *, is_narrow: bool) -> None:
 
     low, high = axis.get_view_interval()
     if high < 5 * low:  # such an axis may contain none of these ticks
-        num_bins = 4 if is_narrow else "auto"
-        axis.set_major_locator(MaxNLocator(num_bins, steps=[1, 2, 2.5, 5, 10]))
+        steps = 1, 2, 2.5, 5, 10
+        axis.set_major_locator(MaxNLocator(4 if is_narrow else "auto", steps=steps))
     elif high >= 1000 * low:
         axis.set_major_locator(LogLocator())
     else:

@@ -74,6 +74,11 @@ def write_report(
             f"{root} holds both federated and decentralised runs; pass a folder "
             "with one kind only."
         )
+    if has_graph and picture is not None:
+        raise SimulationError(
+            f"--picture needs runs with a server, but {root} holds decentralised runs; "
+            "omit the flag, and see curves.png in that folder."
+        )
     baseline = None if has_graph else baseline_of(summaries)
     rows, warning = rename_rows(root, [*summaries, baseline] if baseline else summaries)
     summaries = rows[: len(summaries)]

@@ -15,6 +15,7 @@ from fl_lowrank.__main__ import main as run_program
 from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 from simulations.common.console import create_console
 from simulations.config import Settings
+from simulations.errors import SimulationError
 from simulations.report.figures import write_figure
 from simulations.report.main import write_report
 from simulations.report.overhead import estimate_network_ratio
@@ -156,6 +157,13 @@ def test_a_progress_bar_cuts_nothing_off_in_80_columns(name, monkeypatch):
     shown = show_rounds(name, 2, is_terminal=True)
     for part in name, "round 2/3", "(round 1: accuracy 10.0%  loss 1.000)":
         assert part in shown
+
+
+def test_the_overview_refuses_decentralised_runs(stored, tmp_path):
+    RunFolder(tmp_path).write_rounds(stored.runs[0])
+    RunFolder(tmp_path).write("partition.json", {"edges": []})
+    with pytest.raises(SimulationError, match="--picture needs runs with a server"):
+        write_report(tmp_path, create_console(80), picture=tmp_path / "a.png")
 
 
 def test_report_suggests_its_whole_command(tmp_path, monkeypatch, capsys):

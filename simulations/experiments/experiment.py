@@ -30,15 +30,25 @@ class Run:
         Folder of its results in the experiment's folder: ``setting/seed-n``.
     setting : str
         Name of the setting in tables and figures.
-    notes : tuple of str
-        Lines that name the learning rates that were chosen for the run.
+    rate_notes : Mapping[str, str]
+        A line for each learning rate that was chosen for the run, by the rate's key.
     """
 
     name: str
     setting: str
     num_clients: int
     settings: Settings
-    notes: tuple[str, ...] = ()
+    rate_notes: Mapping[str, str] = field(default_factory=dict, hash=False)
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """The lines to print before the run."""
+        return tuple(self.rate_notes.values())
+
+    @property
+    def row_folder(self) -> str:
+        """The name of the folder that has all seeds of the run's setting."""
+        return self.name.partition("/")[0]
 
 
 @dataclass(frozen=True)
@@ -122,14 +132,14 @@ class Experiment:
                 folders[setting] = _new_folder(setting, folders.values())
             sources = {key: make_absolute(config[key]) for key in SOURCE_KEYS}
             named = {**self.common, **self.settings[name], **overrides}
-            notes = []
+            notes = {}
             for rate, (key, adam) in ADAM_CHOICES.items():
                 if config[key] == adam and rate not in named:
                     config[rate] = self.adam_rates[rate]
-                    notes.append(f"Using --{rate} {config[rate]:g} for {adam}.")
+                    notes[rate] = f"Using --{rate} {config[rate]:g} for {adam}."
             settings = Settings.from_run_config(config | sources)
             run = f"{folders[setting]}/seed-{settings.seed}"
-            found.append(Run(run, setting, clients, settings, tuple(notes)))
+            found.append(Run(run, setting, clients, settings, notes))
         return found
 
     def select_note(self, runs: Iterable[Run]) -> str:

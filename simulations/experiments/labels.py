@@ -1,22 +1,18 @@
 """The labels of rows, with the arguments in which their compressors differ.
 
 A canonical spec string omits default arguments. Folders keep that form, so that their
-names do not depend on the other rows.
+names do not depend on the other rows. The user may edit a default, so a label takes its
+values from the files of the row's runs.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from dataclasses import replace
-from inspect import signature
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
 
-from fl_lowrank.compressors.registry import CLASSES
-from fl_lowrank.errors import SpecError
-from fl_lowrank.parsing.rules import trees_of
-from fl_lowrank.parsing.syntax import Call, Chain
-
+from ..storage.compressor_calls import CompressorCall, list_calls
+from ..storage.results import RunFolder, read_names, write_names
 from .experiment import Run
 
 
@@ -29,42 +25,83 @@ def split_label(label: str) -> tuple[str, str]:
     return label, ""
 
 
-def complete_labels(runs: Sequence[Run]) -> dict[str, str]:
-    """Return each row's label, with the defaults of arguments that other rows set."""
-    calls = {run.setting: list(_list_calls(run)) for run in runs}
-    labels = {}
-    for row, own in calls.items():
-        others = (call for other in calls if other != row for call in calls[other])
-        named = {(call.name, key) for call in others for key, _ in call.settings}
-        label = row
-        for call in own:
-            complete = str(_add_defaults(call, named))
-            label = complete.join(re.split(rf"\b{re.escape(str(call))}", label))
-        labels[row] = label
-    return labels
+class RowLabels:
+    """The labels of the rows of a result folder.
+
+    A *row* is named by its `Run.setting`. Its *label* adds the defaults of the
+    arguments that other rows set, provided that all its runs had the same values.
+    """
+
+    def __init__(self, runs: Sequence[Run], root: Path) -> None:
+        self._root = root
+        by_row = {run.setting: run for run in runs}
+        self._folders = {row: run.row_folder for row, run in by_row.items()}
+        self._rows = {folder: row for row, folder in self._folders.items()}
+        self._current = {row: _list_named_calls(run) for row, run in by_row.items()}
+        self._given = {row: self._list_given_arguments(row) for row in by_row}
+
+    def read(self) -> dict[str, str]:
+        """Return the label of each row, for the runs that the folder holds now."""
+        return {
+            row: self._label_row(row, self._read_calls(row)) for row in self._folders
+        }
+
+    def write(self, runs: Iterable[Run]) -> None:
+        """Store the labels of the runs' rows."""
+        labels, folders = self.read(), (run.row_folder for run in runs)
+        write_names(self._root, {x: labels[self._rows[x]] for x in folders})
+
+    def include_run(self, run: Run) -> None:
+        """Store a label that also holds for a run that starts with today's defaults."""
+        row = self._rows[run.row_folder]
+        current = self._current[row]
+        if self._read_stored_label(row) != self._label_row(row, [current]):
+            label = self._label_row(row, [*self._read_calls(row), current])
+            write_names(self._root, {run.row_folder: label})
+
+    def _read_calls(self, row: str) -> list[list[CompressorCall] | None]:
+        """Return the compressors of each run of a row, as `RunFolder.read_calls`."""
+        if "(" not in row:  # the row is not named by a spec string
+            return []
+        paths = (self._root / self._folders[row]).glob("seed-*")
+        folders = [x for x in map(RunFolder, paths) if x.read_config() is not None]
+        return [calls for folder in folders for calls in folder.read_calls()]
+
+    def _read_stored_label(self, row: str) -> str:
+        return read_names(self._root).get(self._folders[row], row)
+
+    def _list_given_arguments(self, row: str) -> set[tuple[str, str]]:
+        """Return the compressor and the key of each argument that a row sets."""
+        parts = [self._current[row], *self._read_calls(row)]
+        calls = (call for part in parts for call in part or () if str(call) in row)
+        return {(call.name, key) for call in calls for key in call.given}
+
+    def _label_row(self, row: str, parts: Sequence[list[CompressorCall] | None]) -> str:
+        """Return the label on which all parts of a row's runs agree, or the row."""
+        others = (given for other, given in self._given.items() if other != row)
+        shown = {argument for given in others for argument in given}
+        labels = {
+            self._read_stored_label(row) if calls is None else _fill(row, calls, shown)
+            for calls in parts or [self._current[row]]
+        }
+        # After an edit, another row may spell out the earlier default.
+        if len(labels) > 1 or labels & self._folders.keys():
+            return row
+        return labels.pop()
 
 
-def _list_calls(run: Run) -> Iterator[Call]:
-    """Yield the compressors of the spec strings in a run's label, outermost first."""
-    trees: list[object] = []
-    for spec in run.settings.uplink, run.settings.downlink:
-        if spec in run.setting:
-            with suppress(SpecError):  # such as "auto"
-                trees += [tree for _, tree in trees_of(spec)]
-    while trees:
-        tree = trees.pop()
-        if isinstance(tree, Chain):
-            trees += tree.first, tree.rest
-        elif isinstance(tree, Call):
-            yield tree
-            trees += [value for _, value in tree.settings]
+def _list_named_calls(run: Run) -> list[CompressorCall]:
+    """Return the compressors of the spec strings in the name of a run's row."""
+    specs = {"uplink": run.settings.uplink, "downlink": run.settings.downlink}
+    return list_calls({key: spec for key, spec in specs.items() if spec in run.setting})
 
 
-def _add_defaults(call: Call, named: set[tuple[str, str]]) -> Call:
-    given = dict(call.settings)
-    settings = tuple(
-        (key, given.get(key, parameter.default))
-        for key, parameter in signature(CLASSES[call.name]).parameters.items()
-        if key in given or ((call.name, key) in named and parameter.default is not None)
-    )
-    return replace(call, settings=settings)
+def _fill(
+    row: str, calls: Iterable[CompressorCall], shown: Collection[tuple[str, str]]
+) -> str:
+    """Add the values of the `shown` arguments to the compressors in a row's name."""
+    label = row
+    for call in calls:
+        complete = call.format([key for name, key in shown if name == call.name])
+        label = complete.join(re.split(rf"\b{re.escape(str(call))}", label))
+    return label

@@ -35,11 +35,13 @@ class RunQueue(Generic[AnyRun]):
     _plan: Mapping[Path, PlannedRun]
     _release: Callable[[Path], None]
     _announce: Callable[[str], None]
+    _on_start: Callable[[AnyRun], None]
 
     def __iter__(self) -> Iterator[AnyRun]:
         for path, run in self.runs.items():
             with lock_planning(self.root):
                 self._prepare(path)
+                self._on_start(run)
             yield run
 
     def finish(self, path: Path) -> None:
@@ -81,11 +83,13 @@ def apply_plan(
     runs: Sequence[AnyRun],
     root: Path,
     announce: Callable[[str], None],
+    on_start: Callable[[AnyRun], None] = lambda _: None,
 ) -> Iterator[RunQueue[AnyRun]]:
     """Claim the runs that a plan does not keep, for a block that executes them.
 
     `runs` has one item for each of the plan. The caller must hold the planning lock
-    when the block begins, and release that lock before it takes a run.
+    when the block begins, and release that lock before it takes a run. `on_start` is
+    called under the lock, once a run's folder is prepared.
     """
     steps, pending = {}, {}
     for step, run in zip(plan, runs, strict=True):
@@ -93,4 +97,4 @@ def apply_plan(
             steps[step.run.folder], pending[step.run.folder] = step, run
     claims = {folder: step.run.settings for folder, step in steps.items()}
     with claim_runs(root, claims) as release:
-        yield RunQueue(root, pending, steps, release, announce)
+        yield RunQueue(root, pending, steps, release, announce, on_start)

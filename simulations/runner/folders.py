@@ -17,7 +17,6 @@ from ..storage.results import (
     DATA_HASH,
     RunFolder,
     is_decentralised,
-    write_names,
 )
 from .arguments import Arguments
 from .planning import Action, PlannedRun, check_contents, plan_runs
@@ -81,13 +80,18 @@ def plan_folder(arguments: Arguments) -> FolderPlan:
 
 
 def arrange_folder(plan: FolderPlan, arguments: Arguments) -> None:
-    """Store the request and the rows' labels, and move a single run to its row."""
-    root, runs = arguments.root, arguments.all_runs
-    arguments.request.write(root)
-    if not _is_alone(arguments):
-        write_names(root, {Path(run.name).parent.name: run.setting for run in runs})
+    """Store the request, move a single run to its row, and store the rows' labels."""
+    arguments.request.write(arguments.root)
     if plan.single_run_target is not None:
-        RunFolder(root).move_to(plan.single_run_target)
+        RunFolder(arguments.root).move_to(plan.single_run_target)
+    if not _is_alone(arguments):
+        arguments.labels.write(arguments.all_runs)
+
+
+def label_run(run: Run, arguments: Arguments) -> None:
+    """Keep the label of a row true when one of its runs starts."""
+    if Path(run.settings.out) != arguments.root:
+        arguments.labels.include_run(run)
 
 
 def _is_alone(arguments: Arguments) -> bool:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from ..errors import SimulationError
 from ..storage.results import RunFolder, read_configs
-from ..storage.user_files import hash_file
+from ..storage.user_files import hash_file, hash_user_files
 from .request import Request
 
 
@@ -52,9 +53,9 @@ def check_checkpoint(stored: Request, root: Path, words: Sequence[str]) -> list[
 def describe_changed_files(root: Path) -> Iterator[str]:
     """Warn of each of the user's files that has changed since a run used it."""
     outdated: dict[str, list[Path]] = {}
-    for folder in read_configs(root):
+    for folder, config in read_configs(root).items():
         for name, versions in RunFolder(folder).read_file_versions().items():
-            current = hash_file(name)
+            current = _hash_current_file(name, config["run_config"])
             if current is not None and set(versions.values()) != {current}:
                 outdated.setdefault(name, []).append(folder)
     for name, folders in outdated.items():
@@ -66,3 +67,13 @@ def describe_changed_files(root: Path) -> Iterator[str]:
             f"Warning: {name} has changed, and rounds that used an earlier version "
             f"were not repeated. For results of the current version alone, {remedy}"
         )
+
+
+def _hash_current_file(name: str, run_config: Mapping[str, Any]) -> str | None:
+    """Hash a file that a run has used, or the ``--import`` that has replaced it."""
+    in_use = hash_user_files(run_config)
+    if name not in in_use:
+        for other, digest in in_use.items():
+            if Path(other).name == Path(name).name:
+                return digest
+    return hash_file(name)

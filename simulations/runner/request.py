@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import SimulationError
+from ..experiments import EXPERIMENTS, Experiment
 from ..storage.results import RunFolder
 
 _FILE = "request.json"
@@ -77,6 +78,19 @@ class Request:
             adds_runs = len(stored) > 1 or key in row_keys
             merged[key] = join_lists(stored, values) if adds_runs else values
         return merged
+
+    def build_experiment(self) -> tuple[Experiment, dict[str, Any]]:
+        """Return the experiment with all rows and seeds, and the shared values."""
+        settings = dict(self.settings)
+        seeds = tuple(settings.pop("seed"))
+        experiment = replace(EXPERIMENTS[self.experiment], seeds=seeds)
+        if experiment.takes_uplinks:
+            experiment = experiment.with_uplinks(settings.pop("uplink", ()))
+        options = {key: values for key, values in settings.items() if len(values) > 1}
+        shared = {key: x[0] for key, x in settings.items() if len(x) == 1}
+        if options:
+            experiment = experiment.comparing(options, shared.get("preset", "default"))
+        return experiment, shared
 
 
 def join_lists(first: Sequence[Any], second: Sequence[Any]) -> list[Any]:

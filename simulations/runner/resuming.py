@@ -31,6 +31,8 @@ from ..storage.results import (
 
 #: Key for the number of clients, which is compared but is not in the run config.
 NUM_CLIENTS = "num-clients"
+#: The settings that end a run, with a server and on a graph.
+_LENGTH_KEYS = ("num-rounds", "epochs", "max-steps")
 
 
 @dataclass(frozen=True)
@@ -63,8 +65,14 @@ class RequestedRun:
         return self.origin
 
     def is_complete(self) -> bool:
-        """Return whether the folder holds the run's last round."""
-        return RunFolder(self.current_folder).reaches(self.last)
+        """Return whether the folder holds the run's last round.
+
+        The rounds of a longer, unfinished run count only if that run has a checkpoint.
+        """
+        folder = RunFolder(self.current_folder)
+        if folder.is_unfinished() and self.find_checkpoint() is None:
+            return False
+        return folder.reaches(self.last)
 
     def find_checkpoint(self) -> Path | None:
         """Return the checkpoint to resume from, if the run has one."""
@@ -130,14 +138,14 @@ def with_stored_rates(
     """Give the runs of each existing row the `rates` with which that row began."""
     rows = {path.parent: x["run_config"] for path, x in read_configs(root).items()}
     for run in runs:
-        stored = rows.get((root / run.name).parent, {})
-        config, notes = run.settings.to_run_config(), list(run.notes)
+        stored = rows.get(root / run.row_folder, {})
+        config = run.settings.to_run_config()
         kept = {x: stored[x] for x in rates if x in stored and stored[x] != config[x]}
+        notes = {rate: x for rate, x in run.rate_notes.items() if rate not in kept}
         for rate, value in kept.items():
-            notes = [note for note in notes if f" --{rate} " not in note]
-            notes.append(f"The row {run.setting} keeps its --{rate} {value:g}.")
+            notes[rate] = f"The row {run.setting} keeps its --{rate} {value:g}."
         settings = Settings.from_run_config(config | kept) if kept else run.settings
-        yield replace(run, settings=settings, notes=tuple(notes))
+        yield replace(run, settings=settings, rate_notes=notes)
 
 
 def with_stored_form(settings: Settings, root: Path) -> Settings:
@@ -192,12 +200,25 @@ def read_existing_runs(
     """Return the settings of each run below a folder, by the run's folder.
 
     `complete` fills in a run config, which may come from a release with fewer keys.
+    An unfinished run is only as long as the rounds from which it can continue, and has
+    no length without a checkpoint.
     """
     runs = {}
     for folder, config in read_configs(root).items():
         run_config = complete(config["run_config"])
         runs[folder] = stored_settings(config | {"run_config": run_config})
+        if RunFolder(folder).is_unfinished():
+            runs[folder] = _with_saved_length(runs[folder], folder)
         partition = RunFolder(folder).read("partition.json") or {}
         if "num_clients" in partition:
             runs[folder][NUM_CLIENTS] = partition["num_clients"]
     return runs
+
+
+def _with_saved_length(settings: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Replace the length that an unfinished run was to have by its saved rounds."""
+    saved = {key: x for key, x in settings.items() if key not in _LENGTH_KEYS}
+    checkpoints = folder / CHECKPOINT_FILE, Path(settings.get("checkpoint", ""))
+    if any(path.is_file() for path in checkpoints):
+        saved["num-rounds"] = RunFolder(folder).count_rounds()
+    return saved

@@ -8,7 +8,8 @@ settings.json maps folder names to the labels in tables.
 If a run was resumed from a checkpoint with different settings, config.json has two more
 entries: `since`, the first round with the current settings, and `earlier`, a list of
 the previous contents, each with its own `since`. The entry `file_hashes` lists the
-hashes of the user's files for each part of the run, again with `since`.
+hashes of the user's files for each part of the run, again with `since`, and the entry
+`compressors` likewise lists the complete arguments of the compressors.
 
 Finished runs that were repeated are in numbered subfolders of replaced/.
 """
@@ -22,7 +23,7 @@ import platform
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -38,6 +39,7 @@ from fl_lowrank.runtime.system import retry_while_in_use
 from ..config import ADDED_KEYS
 from ..data.custom import CONVERTED
 from ..errors import SimulationError
+from .compressor_calls import CompressorCall, list_calls
 from .user_files import hash_user_files
 
 _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
@@ -56,6 +58,7 @@ _FILES = ("config.json", "partition.json", _ROUNDS, _TIME, "error.json", MODEL_F
 RUN_FILES = (f"{CHECKPOINT_FILE}*", LOG_NAME, *reversed(_FILES))
 REPLACED_FOLDER = "replaced"
 _FILE_HASHES = "file_hashes"
+_COMPRESSORS = "compressors"
 
 #: Settings that say where a run takes place; they affect results only by rounding.
 PLACE_SETTINGS = frozenset({"out", "checkpoint", "device"})
@@ -142,36 +145,51 @@ class RunFolder:
             config[TASK] = task
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
+        since = first_round or 1
         if hashes := hash_user_files(config["run_config"]):
-            config[_FILE_HASHES] = self._extend_hashes(hashes, first_round or 1)
+            config[_FILE_HASHES] = self._add_part(_FILE_HASHES, since, files=hashes)
+        if calls := [asdict(call) for call in list_calls(config["run_config"])]:
+            config[_COMPRESSORS] = self._add_part(_COMPRESSORS, since, calls=calls)
         if first_round is not None:
             config |= self._settings_history(config, partition, first_round)
         self.write("config.json", config)
         self.write("partition.json", partition)
         self.clear_error()
 
-    def _extend_hashes(
-        self, hashes: dict[str, str], since: float
-    ) -> list[dict[str, Any]]:
-        """Return the parts of the run before a round, and a new part with `hashes`."""
-        stored = (self.read_config() or {}).get(_FILE_HASHES, ())
+    def _add_part(self, key: str, since: float, **content: Any) -> list[dict[str, Any]]:
+        """Return an entry's parts before a round, and a new part with `content`."""
+        stored = (self.read_config() or {}).get(key, ())
         parts = [part for part in stored if part["since"] < since]
-        if not parts or parts[-1]["files"] != hashes:
-            parts.append({"since": since, "files": hashes})
+        if not parts or any(parts[-1][name] != x for name, x in content.items()):
+            parts.append({"since": since, **content})
         return parts
+
+    def _read_parts(self, key: str) -> list[dict[str, Any]]:
+        """Return the parts of an entry of config.json that have completed a round."""
+        last = math.ceil(self.count_rounds())
+        stored = (self.read_config() or {}).get(key, ())
+        return [part for part in stored if part["since"] <= last]
 
     def read_file_versions(self) -> dict[str, dict[float, str]]:
         """Return the hashes of each of the user's files, by their first round.
 
         A version that has completed no round is omitted.
         """
-        last = max((entry["round"] for entry in self.read_rounds()), default=0)
         versions: dict[str, dict[float, str]] = {}
-        for part in (self.read_config() or {}).get(_FILE_HASHES, ()):
-            if part["since"] <= math.ceil(last):
-                for name, digest in part["files"].items():
-                    versions.setdefault(name, {})[part["since"]] = digest
+        for part in self._read_parts(_FILE_HASHES):
+            for name, digest in part["files"].items():
+                versions.setdefault(name, {})[part["since"]] = digest
         return versions
+
+    def read_calls(self) -> list[list[CompressorCall] | None]:
+        """Return the compressors of each part of the run that has completed a round.
+
+        None stands for rounds from before release 0.19, which stored no arguments.
+        """
+        parts = self._read_parts(_COMPRESSORS)
+        calls = [[CompressorCall(**call) for call in part["calls"]] for part in parts]
+        begins_unknown = not parts or parts[0]["since"] > 1
+        return [None, *calls] if begins_unknown and self.count_rounds() else [*calls]
 
     def _settings_history(
         self, config: dict[str, Any], partition: dict[str, Any], first_round: float
@@ -185,6 +203,7 @@ class RunFolder:
         before.pop("arrays", None)  # resuming cannot change the model's shapes
         before.pop(TASK, None)
         before.pop(_FILE_HASHES, None)
+        before.pop(_COMPRESSORS, None)
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)
         others = before["num_clients"] != partition.get("num_clients")
         changes = changed_settings(stored_settings(before), stored_settings(config))
@@ -245,10 +264,16 @@ class RunFolder:
         assert self.path is not None
         if (self.path / MODEL_FILE).exists():  # also after an extension has failed
             return True
+        if self.read_config() is None:
+            return any((self.path / x).exists() for x in ("config.json", _ROUNDS))
+        return not self.is_unfinished()
+
+    def is_unfinished(self) -> bool:
+        """Return whether the run lacks the last round that its config.json asks for."""
         config = self.read_config()
         if config is None:
-            return any((self.path / x).exists() for x in ("config.json", _ROUNDS))
-        return self.reaches(get_last_round(config["run_config"]))
+            return False
+        return not self.reaches(get_last_round(config["run_config"]))
 
     def _is_truncated(self) -> bool:
         """Return whether the last line is incomplete, as after a killed process."""
@@ -311,6 +336,11 @@ class RunFolder:
         """Read the lines of rounds.jsonl that are complete."""
         lines = (self._read_text(_ROUNDS) or "").splitlines(keepends=True)
         return [json.loads(line) for line in lines if line.endswith("\n")]
+
+    def count_rounds(self) -> float:
+        """Return the last completed round; on a graph, that may be a fraction."""
+        last: float = max((entry["round"] for entry in self.read_rounds()), default=0)
+        return last
 
     def reaches(self, last: Mapping[str, float]) -> bool:
         """Return whether any round reaches one of the values in `last`, by key."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import io
 import shlex
 import sys
@@ -12,6 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from fl_lowrank.compressors.registry import CLASSES
+from fl_lowrank.runtime.user_modules import import_file
+from simulations import config
 from simulations.errors import SimulationError
 from simulations.experiments import Run
 from simulations.report.notes import notes
@@ -31,6 +35,17 @@ from torch import nn
 def build():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
 """
+COMPRESSOR = """
+from dataclasses import dataclass
+from fl_lowrank import TopK
+
+@dataclass(frozen=True)
+class Part(TopK):
+    name = "part"
+    fraction: float = {}
+"""
+#: Two rows, of which the first has the default of `COMPRESSOR`.
+OWN_ROWS = "--uplink part() --uplink part(fraction=0.25)"
 
 
 class Commands:
@@ -45,7 +60,7 @@ class Commands:
     ) -> None:
         self.before_run: Callable[[Run], None] = lambda _: None
         self.before_round: Callable[[Path, int], None] = lambda *_: None
-        self._trains = trains
+        self._trains, self._patch = trains, patch
         folder.mkdir(exist_ok=True)
         patch.chdir(folder)
         Path("net.py").write_text(MODEL)
@@ -88,6 +103,21 @@ class Commands:
         output = self.resume(flags, 1)
         assert read_files() == before
         return output
+
+    def write_compressor(self, name: str = "part.py", default: float = 0.5) -> None:
+        """Write `COMPRESSOR`, and forget its earlier versions as a new process does."""
+        path = Path(name)
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(COMPRESSOR.format(default))
+        self._patch.setattr(sys, "dont_write_bytecode", True)
+        self._patch.setenv("FL_LOWRANK_IMPORT", "")
+        # Setting an entry first lets the patch remove the entry again when it ends.
+        for table, key in (CLASSES.data, "part"), (sys.modules, path.stem):
+            self._patch.setitem(table, key, None)
+            del table[key]
+        import_file.cache_clear()
+        config._uplink.cache_clear()
+        importlib.invalidate_caches()
 
     def _execute(self, queue, *_) -> None:
         for run in queue:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import shutil
 from pathlib import Path
 
@@ -17,8 +18,9 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from simulations.storage.results import RunFolder, read_configs
+from simulations.storage.results import RunFolder, read_configs, read_names
 from tests.support.result_folders import (
+    OWN_ROWS,
     ROOT,
     TASK,
     Commands,
@@ -29,10 +31,13 @@ from tests.support.result_folders import (
 )
 
 ROWS = "--strategy fedavg --strategy fedavgm"
-STARTS = [ROWS, "", "--seeds 2", f"{ROWS} --only strategy=fedavg"]
+STARTS = [
+    *(OWN_ROWS, ROWS, "", "--seeds 2", "--uplink part()"),
+    f"{ROWS} --only strategy=fedavg",
+]
 CHANGES = [
     *(ROWS, "--strategy fedadam --server-lr 0.01", "--strategy fedadam"),
-    *("--uplink sign()", "--uplink auto --uplink none"),
+    *("--uplink sign()", "--uplink auto --uplink none", OWN_ROWS),
     *("--seeds 2", "--seed 2", "--num-rounds 1", "--lr 0.3"),
     *("--only strategy=fedavg", "--only strategy=fedavgm"),
 ]
@@ -55,6 +60,10 @@ class FolderHistory(RuleBasedStateMachine):
         self.version = 0  # of the model's file
         self.finished: list[list[object]] = []
         self.versions: dict[object, int] = {}  # by the attempt at a round
+        self.compressor, self.default = Path("part.py"), 0.5
+        self.defaults: dict[object, float] = {}  # by the attempt at a round
+        self.numbers = itertools.count()
+        self.commands.write_compressor(str(self.compressor), self.default)
 
     def teardown(self) -> None:
         self.patch.undo()
@@ -79,6 +88,7 @@ class FolderHistory(RuleBasedStateMachine):
         for folder, config in read_configs(ROOT).items():
             rounds = identify_rounds(folder)
             self.versions = dict.fromkeys(rounds, self.version) | self.versions
+            self.defaults = dict.fromkeys(rounds, self.default) | self.defaults
             if len(rounds) > config["run_config"]["num-rounds"]:
                 self.finished.append(rounds)
         if not code and (versions := self.list_versions()) is not None:
@@ -92,7 +102,7 @@ class FolderHistory(RuleBasedStateMachine):
 
     @initialize(flags=st.sampled_from(STARTS), failure=FAILURES)
     def start(self, flags, failure):
-        assert self.execute(f"{TASK} --num-rounds 2 {flags}", failure)
+        assert self.execute(f"{TASK} --import part.py --num-rounds 2 {flags}", failure)
 
     @rule(failure=FAILURES)
     def resume(self, failure):
@@ -111,6 +121,32 @@ class FolderHistory(RuleBasedStateMachine):
             self.num_rounds += 1
             flags += f" --num-rounds {self.num_rounds}"
         self.execute(flags, failure)
+
+    @rule(stop=st.integers(0, 8), failure=FAILURES)
+    def extend_too_far_and_lower_rounds(self, stop, failure):
+        assert self.execute("--num-rounds 500", stop)
+        saved = [RunFolder(x.parent).count_rounds() for x in ROOT.rglob("run.ckpt")]
+        self.num_rounds = max([self.num_rounds, *saved]) + 1
+        assert self.execute(f"--num-rounds {self.num_rounds}", failure)
+        if failure is None:
+            lengths = {RunFolder(x).count_rounds() for x in read_configs(ROOT)}
+            assert lengths == {self.num_rounds}
+
+    @rule(is_renamed=st.booleans(), failure=FAILURES)
+    def import_from_another_file(self, is_renamed, failure):
+        name = f"part{next(self.numbers)}"
+        if is_renamed:
+            self.compressor.unlink()
+            self.compressor = Path(f"{name}.py")
+        else:
+            self.compressor = Path(f"copy-of-{name}", self.compressor.name)
+        self.commands.write_compressor(str(self.compressor), self.default)
+        assert self.execute(f"--import {self.compressor.as_posix()}", failure)
+
+    @rule()
+    def edit_default(self):
+        self.default = round(self.default + 0.01, 2)
+        self.commands.write_compressor(str(self.compressor), self.default)
 
     @rule()
     def edit_model(self):
@@ -147,6 +183,17 @@ class FolderHistory(RuleBasedStateMachine):
         assert ("differ in --server-lr" in text) == (len(rates) > 1)
         if (versions := self.list_versions()) is not None:
             assert ("net.py has changed" in text) == (len(versions) > 1)
+
+    @invariant()
+    def labels_have_the_values_of_their_runs(self):
+        for root in ROOT, *ROOT.glob("replaced/*"):
+            for row, label in read_names(root).items():
+                value = re.search(r"part\(fraction=([\d.]+)", label)
+                if value and "fraction" not in row:
+                    runs = (root / row).glob("seed-*")
+                    rounds = {x for run in runs for x in identify_rounds(run)[1:]}
+                    rounds.discard((None, None))  # only in a checkpoint
+                    assert {self.defaults[x] for x in rounds} <= {float(value[1])}
 
     @invariant()
     def no_lock_is_left(self):

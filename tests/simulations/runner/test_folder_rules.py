@@ -17,11 +17,19 @@ from simulations.main import main as run_subcommand
 from simulations.report.summary import read_summaries
 from simulations.report.unlike_runs import describe_unlike_runs
 from simulations.runner import main
+from simulations.runner.planning import Action, plan_runs
+from simulations.runner.resuming import RequestedRun, read_existing_runs
 from simulations.storage.locks import claim_runs, lock_writing
-from simulations.storage.results import RunFolder, read_configs
+from simulations.storage.results import (
+    RunFolder,
+    get_last_round,
+    read_configs,
+    read_names,
+)
 from tests.support import simulation_runs
 from tests.support.result_folders import (
     MODEL,
+    OWN_ROWS,
     ROOT,
     TASK,
     Commands,
@@ -40,6 +48,15 @@ from fl_lowrank import TopK
 class Few(TopK):
     name = "few"
 """
+STRATEGY = """
+import os
+from flwr.serverapp.strategy import FedAvg
+
+def build(**arguments):
+    with open("locks.txt", "a") as file:
+        print(os.path.exists("runs/a/.lock-planning"), file=file)
+    return FedAvg(**arguments)
+"""
 
 
 @pytest.fixture
@@ -49,6 +66,14 @@ def commands(tmp_path, monkeypatch):
 
 def count_rounds(root=ROOT):
     return {row.name: row.num_rounds for row in read_summaries(root)}
+
+
+def list_labels(root=ROOT):
+    return [row.name for row in read_summaries(root)]
+
+
+def crash_in_round(number):
+    return lambda _, current: current == number and crash()
 
 
 def test_a_finished_run_moves_only_when_its_repetition_starts(commands):
@@ -133,6 +158,128 @@ def test_a_run_without_hashes_gets_no_warning(commands):
     RunFolder(ROOT).write("config.json", config)
     edit()
     assert "has changed" not in commands.resume("--num-rounds 3") + read_notes()
+
+
+@pytest.fixture
+def own_rows(commands):
+    """A comparison of a compressor whose default is 0.5."""
+    commands.write_compressor()
+    commands.start(f"--import part.py {OWN_ROWS}")
+    return ["part(fraction=0.5)", "part(fraction=0.25)"]
+
+
+@pytest.mark.parametrize("default", [0.9, 0.25])
+def test_an_edited_default_changes_no_label(default, commands, own_rows):
+    commands.write_compressor(default=default)
+    commands.resume()
+    assert list_labels() == own_rows
+    assert "Runs to execute" not in commands.resume(f"--only {own_rows[0]}")
+
+
+def test_a_label_changes_only_when_its_run_is_repeated(commands, own_rows):
+    commands.write_compressor(default=0.9)
+    commands.resume("--num-rounds 3 --uplink part(fraction=0.25)")
+    assert list_labels() == own_rows
+    commands.resume()
+    assert list_labels() == ["part(fraction=0.9)", own_rows[1]]
+    assert list_labels(ROOT / "replaced/2") == own_rows[:1]
+
+
+@pytest.mark.parametrize("flags", ["--seeds 2", "--uplink part(fraction=0.5)"])
+def test_a_label_omits_a_default_that_would_mislead(flags, commands, own_rows):
+    commands.write_compressor(default=0.9)
+    commands.resume(flags)
+    assert list_labels()[:2] == ["part()", own_rows[1]]
+
+
+@pytest.mark.parametrize(
+    ("num_rounds", "label"), [(2, "part(fraction=0.5)"), (3, "part()")]
+)
+def test_a_single_run_brings_its_arguments_into_a_row(num_rounds, label, commands):
+    commands.write_compressor()
+    commands.start("--import part.py --uplink part()")
+    commands.write_compressor(default=0.9)
+    commands.resume(f"{OWN_ROWS} --num-rounds {num_rounds}")
+    assert list_labels() == [label, "part(fraction=0.25)"]
+
+
+def test_a_run_without_stored_arguments_keeps_its_label(commands, own_rows):
+    for folder, config in read_configs(ROOT).items():
+        del config["compressors"]
+        RunFolder(folder).write("config.json", config)
+    commands.write_compressor(default=0.9)
+    commands.resume()
+    assert list_labels() == own_rows
+    commands.resume("--num-rounds 3")
+    assert read_names(ROOT)["part"] == "part(fraction=0.9)"
+
+
+@pytest.mark.parametrize("num_rounds", [2, 3, 10])
+def test_a_stopped_extension_can_be_shortened(num_rounds, commands):
+    commands.start(ROWS)
+    commands.before_round = crash_in_round(6)
+    commands.resume("--num-rounds 500", 1)
+    commands.before_round = lambda *_: None
+    assert "different num-rounds (2, now 1)" in commands.refuse("--num-rounds 1")
+    assert "starts again in round 1" in commands.resume(f"--num-rounds {num_rounds}")
+    assert count_rounds() == {"sign()": num_rounds, "f16()": num_rounds}
+
+
+def test_only_the_saved_rounds_of_a_stopped_run_count(commands):
+    commands.start("--uplink sign()")
+    commands.before_round = crash_in_round(6)
+    commands.resume(f"{ROWS} --num-rounds 500", 1)
+    commands.before_round = lambda *_: None
+    assert "different num-rounds (5, now 3)" in commands.refuse("--num-rounds 3")
+    assert "continues in round 6" in commands.resume("--num-rounds 7")
+    assert count_rounds() == {"sign()": 7, "f16()": 7}
+
+
+def test_the_rounds_of_a_running_extension_count(commands):
+    def interfere(run):
+        assert "different num-rounds" in commands.refuse("--seed 7 --num-rounds 3")
+
+    commands.start("--seeds 2")
+    commands.before_run = interfere
+    commands.resume("--num-rounds 4")
+
+
+@pytest.mark.parametrize("default", [0.5, 0.9])
+def test_an_import_replaces_one_with_its_file_name(default, commands, own_rows):
+    os.chdir(shutil.copytree(Path.cwd(), "../copy"))
+    commands.write_compressor(default=default)
+    output = commands.resume("--import part.py")
+    assert "replaces the folder's part.py" in output
+    assert ("part.py has changed" in output) == (default != 0.5)
+    imports = RunFolder(ROOT).read("request.json")["imports"]
+    assert imports == [os.path.abspath("part.py")]
+    assert list_labels() == own_rows
+
+
+@pytest.mark.parametrize("suffix", [".py", ""])
+def test_a_missing_import_is_dropped_if_another_is_named(suffix, commands):
+    commands.write_compressor()
+    commands.start(f"--import part{suffix} {OWN_ROWS}")
+    commands.write_compressor()
+    Path("part.py").unlink()
+    assert f"Error: --import part{suffix}" in commands.refuse()
+    commands.write_compressor("renamed.py")
+    note = f"Dropping the folder's --import part{suffix}:"
+    assert note in commands.resume(f"--import renamed{suffix}")
+    assert "Dropping" not in commands.resume("--seeds 2")
+
+
+def test_an_import_with_another_name_is_added(commands, own_rows, request):
+    request.addfinalizer(lambda: CLASSES.pop("few"))
+    Path("few.py").write_text(COMPRESSOR)
+    commands.resume("--import few.py")
+    assert RunFolder(ROOT).read("request.json")["imports"] == ["part.py", "few.py"]
+
+
+def test_a_resume_builds_the_users_strategy_once_and_outside_the_lock(commands):
+    Path("logged.py").write_text(STRATEGY)
+    commands.start("--strategy logged.py:build")
+    assert Path("locks.txt").read_text() == "False\n"
 
 
 def test_only_pending_and_running_runs_are_locked(commands):
@@ -283,6 +430,17 @@ def test_subcommands_refuse_folders_that_are_not_theirs(commands, capsys):
     shutil.rmtree(ROOT)
     commands.start(ROWS)
     assert "a run with a server" in refuse(GRAPH)
+
+
+def test_a_stopped_decentralised_run_can_be_shortened(commands):
+    folder = RunFolder.named(str(ROOT / "single/seed-0"))
+    stopped = {"topology": "cycle", "epochs": 500, "max-steps": 0}
+    folder.write("config.json", {"run_config": stopped})
+    folder.append_round({"round": 12, "step": 120})
+    wanted = stopped | {"epochs": 10}
+    run = RequestedRun(folder.path, wanted, get_last_round(wanted))
+    (step,) = plan_runs([run], ROOT, read_existing_runs(ROOT, dict), ())
+    assert step.action is Action.START
 
 
 def test_decentralised_rows_with_other_rates_are_named(tmp_path):

@@ -32,7 +32,7 @@ if "ipykernel" not in sys.modules:
 #: Import names of the packages that the extra ``simulations`` installs.
 PACKAGES = (
     *("datasets", "flwr_datasets", "joblib", "matplotlib", "networkx", "PIL"),
-    *("psutil", "rich", "sklearn", "torchvision"),
+    *("pandas", "psutil", "rich", "sklearn", "torchvision"),
 )
 
 

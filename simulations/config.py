@@ -27,14 +27,14 @@ from fl_lowrank.schedules import Cosine
 
 from .common.devices import DEVICES
 from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
-from .data.custom import FORMS, LOADING_ADVICE
+from .data.custom import FORMS, LOADING_ADVICE, LOCAL_TABLE_ERROR
 from .data.partition import HELD_OUT_FRACTION
 from .errors import SimulationError
 from .local.augmentation import AUGMENT_HELP, AUGMENTATIONS
 from .local.training import OPTIMIZERS, PRECISIONS
 from .models import MODELS
 from .settings import options
-from .settings.sources import find_file
+from .settings.sources import find_file, is_table
 from .task import TaskSettings
 
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
@@ -96,7 +96,9 @@ class Settings(TaskSettings):
 
     dataset: str = option(
         TaskSettings.dataset,
-        "Name your own dataset as file.npz, file.py:function or module:function. "
+        "Name your own dataset as table.csv, table.csv:Column, file.npz, "
+        "file.py:function or module:function. A table's labels are in the column that "
+        "you name, or else in the one called label, target, class or y. "
         + LOADING_ADVICE,
         choices=DATASETS,
         allows_source=True,
@@ -135,7 +137,11 @@ class Settings(TaskSettings):
         most=3,
     )
     classes_per_client: int = option(
-        2, "Classes per client with pathological, and shards with shards.", least=1
+        2,
+        "Number of classes that each client gets with the partition pathological. The "
+        "partition shards sorts the samples by class, cuts them into equal shards, and "
+        "gives each client this number of shards.",
+        least=1,
     )
     held_out: float = option(
         HELD_OUT_FRACTION,
@@ -341,6 +347,8 @@ class Settings(TaskSettings):
                     f"run config: {name} must be an absolute path, found {path!r}; "
                     "Flower runs the app in a different working directory."
                 )
+        if self.partition == LOCAL and is_table(self.dataset):
+            raise SimulationError(f"run config: {LOCAL_TABLE_ERROR}")
         if self.moments != "reset" and self.optimizer != "adamw":
             raise SimulationError(
                 f"run config: moments {self.moments!r} requires optimizer 'adamw', "

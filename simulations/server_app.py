@@ -140,6 +140,6 @@ def _specify_task(settings: Settings) -> TaskSpec:
     decision = decide_task(settings)
     for line in check_task(settings, decision):
         logger.info("%s", line)
-    if decision.warning:
-        logger.warning("%s", decision.warning)
+    for warning in decision.warnings:
+        logger.warning("%s", warning)
     return decision.spec

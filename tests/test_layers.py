@@ -42,7 +42,7 @@ PACKAGES: dict[str, set[str]] = {
         *("fl_lowrank", "flwr"),
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),
         *("scipy", "matplotlib", "networkx", "rich", "psutil", "PIL"),
-        *("joblib", "ray"),
+        *("joblib", "pandas", "ray"),
     },
 }
 

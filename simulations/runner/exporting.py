@@ -15,7 +15,7 @@ from ..data import LOCAL
 from ..data.dataset import DATA_VARIABLE, data_folder
 from ..errors import SimulationError
 from ..experiments import Run
-from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_npz, is_source
+from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_data_file, is_source
 from ..storage.results import CHECKPOINT_FILE
 from .app_folder import write_app
 from .cluster import SHOW_GPUS
@@ -135,7 +135,7 @@ def _describe_source(source: str) -> str:
 def _collect_user_variables(sources: list[str]) -> dict[str, str]:
     """Return the variables that the runner would pass on to Flower's processes."""
     variables = {DATA_VARIABLE: str(data_folder() or "")}
-    if not all(map(is_npz, sources)):
+    if not all(map(is_data_file, sources)):
         variables[START_FOLDER_VARIABLE] = os.getcwd()
     if os.environ.get(MODULES):
         variables |= {key: os.environ.get(key, "") for key in (MODULES, "PYTHONPATH")}

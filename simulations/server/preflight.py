@@ -21,11 +21,11 @@ from .trial import ResourceError, Trial, try_form
 
 @dataclass(frozen=True)
 class Decision:
-    """The spec of a run, its model's logits and size, and a warning about the form."""
+    """The spec of a run, its model's logits and size, and warnings about its data."""
 
     spec: TaskSpec
     num_logits: int
-    warning: str = ""
+    warnings: tuple[str, ...] = ()
     model_bytes: int = 0
 
 
@@ -70,7 +70,9 @@ def decide_task(settings: Settings) -> Decision:
         trial, warning = _try_both_forms(settings, data)
     else:
         trial = _try_or_advise(settings, data, form)
-    return Decision(trial.spec, trial.logits[-1].shape[1], warning, trial.model_bytes)
+    about_data = data.warnings if isinstance(data, CustomDataset) else ()
+    warnings = tuple(filter(None, (*about_data, warning)))
+    return Decision(trial.spec, trial.logits[-1].shape[1], warnings, trial.model_bytes)
 
 
 def _try_both_forms(settings: Settings, data: CustomDataset) -> tuple[Trial, str]:

@@ -1,11 +1,14 @@
 """Locate, import and run the source of a custom dataset, model or strategy.
 
-A *source* is written as ``module:name``, ``file.py:name`` or ``file.npz``.
+A *source* is written as ``module:name``, ``file.py:name``, ``file.npz``, ``file.csv``
+or ``file.csv:column``.
 """
 
 from __future__ import annotations
 
 import os
+import re
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, chdir, contextmanager
@@ -22,6 +25,8 @@ from .environment import set_variable
 
 #: Tells Flower's processes in which folder the user has started the command.
 START_FOLDER_VARIABLE = "FL_LOWRANK_START_FOLDER"
+#: A table's path and the name of its column, both of which may contain colons.
+_TABLE = re.compile(r"(?!.*\.py:)(.*?\.[ct]sv)(?::(.*))?", re.IGNORECASE)
 
 
 def is_npz(text: str) -> bool:
@@ -29,28 +34,50 @@ def is_npz(text: str) -> bool:
     return text.lower().endswith(".npz")
 
 
+def is_table(text: str) -> bool:
+    """Return whether a setting names a CSV or TSV file, with or without a column."""
+    match = _TABLE.fullmatch(text)
+    return match is not None and not (match[2] and _is_module(match[1]))
+
+
+def _is_module(location: str) -> bool:
+    """Return whether a name such as ``loaders.csv`` stands for loaders/csv.py."""
+    parts = location.split(".")
+    if not all(part.isidentifier() for part in parts) or os.path.isfile(location):
+        return False
+    folders = os.environ.get(START_FOLDER_VARIABLE, ""), *sys.path
+    return any(os.path.isfile(os.path.join(x, *parts) + ".py") for x in folders)
+
+
+def is_data_file(text: str) -> bool:
+    """Return whether a setting names a file of data, and so no code."""
+    return is_npz(text) or is_table(text)
+
+
 def is_source(text: str) -> bool:
     """Return whether a setting names a source, and not a built-in dataset or model."""
-    return ":" in text or text.lower().endswith((".npz", ".py"))
+    return ":" in text or text.lower().endswith(".py") or is_data_file(text)
 
 
 def find_file(source: str) -> Path | None:
     """Return the path in a source; None for a module or a built-in name."""
-    location, _ = _split(source)
-    is_file = location.lower().endswith((".npz", ".py"))
+    location, _ = split_source(source)
+    is_file = is_table(source) or location.lower().endswith((".npz", ".py"))
     return Path(os.path.expanduser(location)) if is_file else None
 
 
 def make_absolute(source: str) -> str:
     """Make the path in a source absolute, if there is one."""
-    path, name = find_file(source), _split(source)[1]
+    path, name = find_file(source), split_source(source)[1]
     if path is None:
         return source
     return os.path.abspath(path) + (f":{name}" if name else "")
 
 
-def _split(source: str) -> tuple[str, str]:
+def split_source(source: str) -> tuple[str, str]:
     """Return the file or module, and the name in it; a path may contain colons."""
+    if table := _TABLE.fullmatch(source):
+        return table[1], table[2] or ""
     location, colon, name = source.rpartition(":")
     if colon and not source.lower().endswith((".npz", ".py")):
         return location, name
@@ -122,7 +149,7 @@ def _choose_folder(source: str) -> Path:
 
 
 def _import_callable(source: str) -> Callable[..., Any]:
-    location, name = _split(source)
+    location, name = split_source(source)
     if not location or not all(part.isidentifier() for part in name.split(".")):
         raise SimulationError(
             "expected file.py:name or module:name, with the name of a function or "

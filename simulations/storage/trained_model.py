@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from ..data import Dataset
+from ..data.custom import CustomDataset
 from ..errors import SimulationError
 from ..messages.task_spec import TaskSpec
 from ..models import build_model
@@ -21,7 +22,7 @@ from .results import MODEL_FILE, TASK, RunFolder
 
 def describe_task(spec: TaskSpec, data: Dataset) -> dict[str, Any]:
     """Return what is needed to build a run's model, and to apply it to raw samples."""
-    return {
+    task = {
         "class_names": spec.class_names or data.class_names or spec.labels,
         "input_shape": spec.shape,
         "input_dtype": spec.dtype,
@@ -30,6 +31,9 @@ def describe_task(spec: TaskSpec, data: Dataset) -> dict[str, Any]:
         "keeps_one_output": spec.keeps_one_output,
         "start_folder": os.environ.get(START_FOLDER_VARIABLE, ""),
     }
+    if isinstance(data, CustomDataset) and data.columns:
+        return task | {"columns": data.columns}
+    return task
 
 
 def load_model(folder: str | os.PathLike[str]) -> nn.Module:
@@ -38,7 +42,7 @@ def load_model(folder: str | os.PathLike[str]) -> nn.Module:
     No dataset is needed. For your own model, this function **imports and runs the
     source that the folder names**, so load only folders that you trust. The entry
     ``task`` of the folder's ``config.json`` has the class names, the input shape and
-    the conversion of raw samples.
+    the conversion of raw samples, and for a table the encoding of its ``columns``.
 
     Parameters
     ----------

@@ -18,17 +18,17 @@ from fl_lowrank.compressors.registry import CLASSES
 from fl_lowrank.runtime.user_modules import extend_import_path, import_file
 
 from ..config import SOURCE_KEYS
-from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_npz, is_source
+from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_data_file, is_source
 
 
 def hash_user_files(run_config: Mapping[str, Any]) -> dict[str, str]:
     """Return the hashes of a run's dataset, model, strategy and compressors, by file.
 
-    Files in the start folder have relative names, so that a project can be moved. NPZ
-    files are omitted, because the hash of the data covers them.
+    Files in the start folder have relative names, so that a project can be moved.
+    Tables and NPZ files are omitted, because the hash of the data covers them.
     """
     values = (run_config.get(key, "") for key in SOURCE_KEYS)
-    sources = [value for value in values if is_source(value) and not is_npz(value)]
+    sources = [x for x in values if is_source(x) and not is_data_file(x)]
     start, hashes = _get_start_folder(), {}
     for source in *sources, *_list_used_imports(run_config):
         path = find_file(source) or _find_module_file(source.partition(":")[0])

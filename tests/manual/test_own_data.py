@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from ast import literal_eval
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,6 +15,8 @@ import torch
 from PIL import Image
 from sklearn.datasets import load_digits, load_wine
 
+from simulations.data import load_dataset
+from simulations.data.custom.splitting import choose_test_samples
 from simulations.runner.arguments import read_arguments
 from simulations.runner.in_process import train_over_loopback
 from simulations.storage.results import RunFolder
@@ -22,7 +25,7 @@ from tests.support import simulation_runs
 PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "own-data.md").read_text(
     "utf-8"
 )
-NPZ, TABLE, IMAGES, SITES = re.findall(
+NPZ, IMAGES, SITES = re.findall(
     r"```python\n([^`]*)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
 )
 
@@ -34,15 +37,12 @@ def prepare_npz():
 
 
 def prepare_table():
-    code, command = TABLE
-    Path("tabular.py").write_text(code)
     x, y = load_wine(return_X_y=True, as_frame=True)
     x.iloc[::9, 0] = np.nan
-    x = x.assign(
-        cellar=["north", "south"] * 89, year=1990, label=y.map("wine {}".format)
-    )
-    x.to_csv("table.csv", index=False)
-    return command.split()
+    cellar = ["North", "south ", "", "NORTH"] * 44 + ["None"] * 2
+    x = x.assign(cellar=cellar, year=1990, Churn=y.map("wine {}".format))
+    x.to_csv("churn.csv")
+    return re.search(r"simulate (--dataset churn\.csv.*)", PAGE)[1].split()
 
 
 def prepare_images():
@@ -70,14 +70,14 @@ def _enter_users_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     yield
-    for name in "task", "sites", "tabular":
+    for name in "task", "sites":
         sys.modules.pop(name, None)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("prepare", "num_clients"),
-    [(prepare_table, 10), (prepare_images, 3), (prepare_sites, 8)],
+    [(prepare_images, 3), (prepare_sites, 8)],
 )
 def test_a_recipe_learns(prepare, num_clients, tmp_path):
     (run,) = read_arguments([*prepare(), "--num-rounds", "4"]).runs
@@ -99,26 +99,24 @@ def test_the_first_command_reaches_the_stated_accuracy(capsys):
     assert capsys.readouterr().out == f"{list(map(str, logits.argmax(axis=1)))}\n"
 
 
-def load_table(cell="", **columns):
-    values = [cell, *np.linspace(0, 5, 19)]
-    table = pd.DataFrame({"a": values, "label": ["x", "y"] * 10, **columns})
-    table.to_csv("table.csv", index=False)
-    exec(TABLE[0], recipe := {})
-    return [(x.tolist(), y) for part in recipe["load"]() for x, y in part]
-
-
-@pytest.mark.parametrize("cell", ["?", "#DIV/0!", "inf", "-inf", " "])
-def test_the_table_recipe_takes_a_marker_for_a_missing_number(cell):
-    assert load_table(cell) == load_table()
-    assert ([0.0], "x") in load_table(cell)
-
-
-@pytest.mark.parametrize(
-    "column", [range(20), [f"C-{i}" for i in range(20)], ["1,234", *[5] * 19]]
-)
-def test_the_table_recipe_names_a_column_that_it_cannot_use(column):
-    with pytest.raises(ValueError, match="'case'"):
-        load_table(case=column)
+@pytest.mark.ci
+def test_a_table_learns_and_its_model_classifies_new_rows(capsys):
+    arguments = read_arguments([*prepare_table(), "--num-rounds", "4"])
+    (run,), root = arguments.runs, arguments.root
+    train_over_loopback(run.num_clients, replace(run.settings, out=str(root)))
+    assert RunFolder(root).read_rounds()[-1]["accuracy"] > 0.6
+    table = pd.read_csv("churn.csv", dtype=str, keep_default_na=False)
+    labels = table.pop("Churn")
+    table.iloc[:, ::-1].to_csv("new.csv", index=False)
+    Path("churn.csv").unlink()
+    exec(re.findall(r"```python\n(import json[^`]*)", PAGE)[1], program := {})
+    data = load_dataset(run.settings.dataset)  # which is cached
+    is_test = choose_test_samples(labels.to_numpy(str), "table")
+    torch.testing.assert_close(program["x"][is_test], data.test_x)
+    torch.testing.assert_close(program["x"][~is_test], data.train_x)
+    is_right = labels == literal_eval(capsys.readouterr().out)
+    accuracy = RunFolder(root).read_rounds()[-1]["accuracy"]
+    assert is_right[is_test].mean() == pytest.approx(accuracy)
 
 
 @pytest.mark.slow(minutes=2)

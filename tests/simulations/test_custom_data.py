@@ -100,7 +100,8 @@ def test_the_keys_of_medmnist_are_read(tmp_path):
     arrays |= {f"{part}_labels": LABELS[:, None] for part in ("train", "val", "test")}
     np.savez_compressed(tmp_path / "med.npz", **arrays)
     assert load_dataset(str(tmp_path / "med.npz")).description == (
-        "60 training and 60 test samples of shape (3, 6, 8) in 3 classes; "
+        "60 training and 60 test samples of shape (3, 6, 8) in 3 classes "
+        "('0', '1', '2'); "
         "uint8 divided by 255; values from 0 to 1; labels read from a column; "
         "ignored val_images, val_labels"
     )
@@ -257,9 +258,24 @@ def test_the_hash_is_that_of_all_converted_samples(tmp_path):
     assert hash_dataset(source, 0) == load_dataset(source).compute_hash()
 
 
-def test_a_table_gets_the_recipe():
-    with pytest.raises(SimulationError, match=r"loading function.*#a-table"):
-        Settings(dataset="table.csv")
+def test_another_format_gets_the_recipe():
+    with pytest.raises(SimulationError, match=r"table\.csv.*loading function"):
+        Settings(dataset="table.xlsx")
+
+
+def test_the_description_names_the_first_classes(tmp_path):
+    source = write_npz(tmp_path, y=np.array(list("abcdefghijkl") * 5))
+    listed = "12 classes ('a', 'b', 'c', 'd', 'e', 'f', 'g', 'h', 'i', 'j', ...); "
+    assert listed in load_dataset(source).description
+
+
+@pytest.mark.parametrize(("last", "num_warnings"), [(255, 1), (254, 0)])
+def test_blank_samples_get_a_warning(last, num_warnings, tmp_path):
+    white = np.full_like(PIXELS, 255)
+    white[-1, -1, -1, -1] = last
+    warnings = load_custom_dataset(write_npz(tmp_path, white)).warnings
+    assert len(warnings) == num_warnings
+    assert all("same value, 255" in x and "16-bit" in x for x in warnings)
 
 
 def test_only_the_natural_partition_follows_the_owners(tmp_path):

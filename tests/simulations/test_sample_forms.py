@@ -108,8 +108,8 @@ def test_tensors_keep_their_axes_dtype_and_values(x, define, tmp_path):
 def test_auto_prefers_unchanged_tensors(x, build, form, warns, define):
     settings = define(x, build)
     assert decide_task(settings).spec.form == form
-    assert decide_task(settings).warning.count("--samples converted") == warns
-    assert not decide_task(replace(settings, samples=form)).warning
+    assert "".join(decide_task(settings).warnings).count("--samples converted") == warns
+    assert not decide_task(replace(settings, samples=form)).warnings
     assert decide_task(replace(settings, model="mlp")).spec.form == "converted"
 
 
@@ -117,7 +117,7 @@ def test_the_command_warns_once_if_the_form_matters(define, simulate):
     settings = define(PIXELS, record_into([]))
     flags = f"--dataset {settings.dataset} --model {settings.model} --engine loopback"
     flags += " --num-clients 2 --num-rounds 1 --batch-size 4 --batch-size 8"
-    assert simulate(flags).count(f"Warning: {decide_task(settings).warning}\n") == 1
+    assert simulate(flags).count(f"Warning: {decide_task(settings).warnings[0]}\n") == 1
 
 
 def test_an_error_shows_both_forms(define):

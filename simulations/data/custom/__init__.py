@@ -1,17 +1,18 @@
-"""The user's own data: an NPZ file, or a function that returns PyTorch datasets."""
+"""The user's own data: a table, an NPZ file, or a function that returns datasets."""
 
 from __future__ import annotations
 
 from .dataset import CustomDataset
 from .labels import Classes
 from .load import load_custom_dataset, share_datasets
-from .raw import LOADING_ADVICE, Role
+from .raw import LOADING_ADVICE, LOCAL_TABLE_ERROR, Role
 from .samples import CONVERTED, FORMS, UNCHANGED, name_dtype
 
 __all__ = [
     "CONVERTED",
     "FORMS",
     "LOADING_ADVICE",
+    "LOCAL_TABLE_ERROR",
     "UNCHANGED",
     "Classes",
     "CustomDataset",

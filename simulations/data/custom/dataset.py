@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import Any
 
 from torch import Tensor
 
@@ -19,12 +20,15 @@ _CHUNK_VALUES = 2**20
 class CustomDataset(Dataset):
     """A dataset whose samples have the user's axes, dtype and values.
 
-    One copy in RAM thus serves both forms. `notes` say how the data were read.
+    One copy in RAM thus serves both forms. `notes` say how the data were read, and
+    `warnings` what may be wrong with them. `columns` say how a table was encoded.
     """
 
     conversion: Conversion
     classes: Classes
     notes: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    columns: tuple[dict[str, Any], ...] = field(default=(), hash=False)
 
     def to_form(self, x: Tensor, form: str) -> Tensor:
         """See `Dataset`."""
@@ -52,7 +56,7 @@ class CustomDataset(Dataset):
         if self.test_x is x:
             sizes = f"{len(x):,} test"
         shape = tuple(self.to_form(x[:1], form).shape[1:])
-        parts = [f"{sizes} samples of shape {shape} in {self.num_classes} classes"]
+        parts = [f"{sizes} samples of shape {shape} in {self.classes.describe()}"]
         if form == UNCHANGED:
             parts.append(f"{name_dtype(x)} samples unchanged")
         else:

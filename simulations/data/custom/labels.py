@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,6 +27,10 @@ class Classes:
     labels: tuple[str, ...]
     names: tuple[str, ...] = ()
     label_width: int = 1
+
+    def describe(self) -> str:
+        """Return the number of classes, and the first of their names."""
+        return f"{len(self.labels)} classes ({_list_first(self.names or self.labels)})"
 
     def match(self, server: Classes) -> list[int]:
         """Return the server's number for each class, or raise `SimulationError`."""
@@ -83,7 +87,7 @@ def convert_labels(
         form = "one-hot rows" if widths[0] > 1 else "a column"
         notes.append(f"labels read from {form}")
     if classes.tolist() != list(range(len(classes))):
-        notes.append(f"labels {_format_classes(classes)} numbered from 0")
+        notes.append("labels numbered from 0")
     if unseen := list(tested - trained):
         notes.append(f"no training sample has {_format_classes(np.array(unseen))}")
     y = torch.from_numpy(numbers.astype(np.int64))
@@ -153,6 +157,9 @@ def _check_values(what: str, values: Array) -> None:
 
 
 def _format_classes(labels: Array) -> str:
-    classes = np.unique(labels).tolist()
+    return _list_first(np.unique(labels).tolist())
+
+
+def _list_first(classes: Sequence[object]) -> str:
     more = ", ..." if len(classes) > _MAX_NAMED else ""
     return ", ".join(map(repr, classes[:_MAX_NAMED])) + more

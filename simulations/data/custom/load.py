@@ -8,6 +8,7 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,16 +21,18 @@ from ...settings.sources import (
     find_file,
     is_npz,
     is_source,
+    is_table,
     open_source,
     require_file,
+    split_source,
 )
 from ..dataset import SPLIT_SEED
 from .dataset import CustomDataset
 from .labels import Classes, convert_labels, convert_owners
 from .npz import read_npz
 from .pytorch import read_datasets
-from .raw import LOADING_ADVICE, Array, Role, Split
-from .samples import Conversion, read_samples
+from .raw import LOADING_ADVICE, LOCAL_TABLE_ERROR, Array, Role, Split
+from .samples import Conversion, list_warnings, read_samples
 
 #: Names the folder of `share_datasets`.
 _FOLDER_VARIABLE = "FL_LOWRANK_SHARED_DATASETS"
@@ -37,13 +40,16 @@ _FOLDER_VARIABLE = "FL_LOWRANK_SHARED_DATASETS"
 
 @functools.cache
 def load_custom_dataset(source: str, role: Role = Role.PARTITIONED) -> CustomDataset:
-    """Read and check the data of an NPZ file or a function."""
+    """Read and check the data of a table, an NPZ file or a function."""
     if role is Role.PARTITIONED and (folder := os.environ.get(_FOLDER_VARIABLE)):
         with suppress(FileNotFoundError):
             fields = torch.load(_locate(folder, source), mmap=True, weights_only=True)
             fields["conversion"] = Conversion(**fields["conversion"])
             fields["classes"] = Classes(**fields["classes"])
             return CustomDataset(**fields)
+    if is_table(source):
+        with explain_errors("dataset", source):
+            return _load_table(source, role)
     if is_npz(source):
         with explain_errors("dataset", source):
             notes: list[str] = []
@@ -51,11 +57,23 @@ def load_custom_dataset(source: str, role: Role = Role.PARTITIONED) -> CustomDat
             return _build_dataset(train, test, None, {}, role, notes)
     if os.path.exists(source) and not find_file(source):  # a path with a colon
         raise SimulationError(
-            f"dataset {source}: expected an NPZ file or a function. {LOADING_ADVICE}"
+            f"dataset {source}: expected a table, an NPZ file or a function. "
+            + LOADING_ADVICE
         )
     with open_source("dataset", source, SPLIT_SEED) as load:
         notes = ["samples are read once, so random augmentation is not repeated"]
         return _build_dataset(*read_datasets(load(), role, notes), role, notes)
+
+
+def _load_table(source: str, role: Role) -> CustomDataset:
+    from .table import read_table
+
+    if role is not Role.PARTITIONED:
+        raise SimulationError(LOCAL_TABLE_ERROR)
+    table = read_table(require_file(source), label_name=split_source(source)[1])
+    names = dict(enumerate(table.class_names))
+    data = _build_dataset(table.train, table.test, None, names, role, table.notes)
+    return replace(data, warnings=table.warnings, columns=table.columns)
 
 
 def _build_dataset(
@@ -80,6 +98,7 @@ def _build_dataset(
         conversion=conversion,
         classes=classes,
         notes=(*notes, *reading_notes),
+        warnings=list_warnings(train),
     )
 
 

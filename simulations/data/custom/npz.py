@@ -13,15 +13,14 @@ import numpy as np
 from numpy.lib import format as npy
 
 from ...errors import SimulationError
-from ..dataset import SPLIT_SEED
 from .labels import read_labels
 from .raw import TEST_NAMES, TRAIN_NAMES, RamBudget, Role, Split
+from .splitting import SPLIT_NOTE, choose_test_samples
 
 _SAMPLES = ("x", "images", "data", "features", "image", "inputs")
 _LABELS = ("y", "labels", "targets", "label", "target")
 #: The keys of Keras and MedMNIST, which win if a file has several spellings.
 _PREFERRED = (("x_{}", "y_{}"), ("{}_images", "{}_labels"))
-_TEST_FRACTION = 0.2
 
 #: The keys of a set's samples and labels.
 _Keys = tuple[str, str]
@@ -46,7 +45,7 @@ def read_npz(path: Path, role: Role, notes: list[str]) -> tuple[Split, Split]:
         if ignored := [key for key in file.files if key not in keys]:
             notes.append(f"ignored {', '.join(ignored)}")
     if needs_split:
-        notes.append("no test set, so each class is split 80 to 20, with a fixed seed")
+        notes.append(SPLIT_NOTE)
         return _split_by_class(splits[0])
     return splits[0], splits[-1]
 
@@ -103,19 +102,7 @@ def _find_key(found: list[str], set_name: str, words: Iterable[str]) -> str | No
 
 
 def _split_by_class(whole: Split) -> tuple[Split, Split]:
-    """Hold out a fifth of each class, and at least one of two or more samples."""
-    labels, rng = read_labels(whole), np.random.default_rng(SPLIT_SEED)
-    _, counts = np.unique(labels, return_counts=True)
-    is_test = np.zeros(len(labels), bool)
-    for members in np.split(labels.argsort(kind="stable"), counts.cumsum()[:-1]):
-        if len(members) > 1:
-            num_test = max(round(_TEST_FRACTION * len(members)), 1)
-            is_test[rng.permutation(members)[:num_test]] = True
-    if not is_test.any():
-        raise SimulationError(
-            f"expected classes with several samples in the {whole.name}, found a "
-            "different label for each sample."
-        )
+    is_test = choose_test_samples(read_labels(whole), whole.name)
     train, test = (
         replace(whole, samples=whole.samples[chosen], labels=whole.labels[chosen])
         for chosen in (~is_test, is_test)

@@ -12,14 +12,19 @@ from numpy.typing import NDArray
 from ...errors import SimulationError
 
 Array = NDArray[Any]
-_FLOAT32_BYTES = 4
+FLOAT32_BYTES = 4
 #: The usual names of the two sets, in order of preference.
 TRAIN_NAMES = ("train", "training")
 TEST_NAMES = ("test", "testing", "val", "valid", "validation")
-TABLE_RECIPE = "fl-lowrank's docs/how-to/own-data.md#a-table"
 LOADING_ADVICE = (
-    f"For a CSV file or a folder, write a loading function, as in {TABLE_RECIPE} and "
+    "For another format or a folder, write a loading function, as in fl-lowrank's "
     "docs/how-to/own-data.md#a-folder-of-images."
+)
+LOCAL_TABLE_ERROR = (
+    "a table cannot be used with partition='local', since each site would encode its "
+    "columns differently; write a loading function that uses the same columns, "
+    "categories and statistics at all sites, as described in fl-lowrank's "
+    "docs/how-to/own-data.md#a-loading-function."
 )
 
 
@@ -74,7 +79,7 @@ class RamBudget:
         """Count values and any float32 copy; raise if they exceed the free RAM."""
         self._needed += num_values * dtype.itemsize * num_copies
         if dtype != np.float32:
-            self._needed += num_values * _FLOAT32_BYTES
+            self._needed += num_values * FLOAT32_BYTES
         if self._needed > self._available:
             raise SimulationError(
                 f"reading the samples takes at least {self._needed / 1e9:,.1f} GB of "

@@ -1,0 +1,113 @@
+"""Read a column as numbers, in the notations of people and spreadsheets."""
+
+from __future__ import annotations
+
+import math
+import re
+from array import array
+
+import numpy as np
+
+from ..raw import Array
+from .cells import BLANKS, JOINER, Column
+
+#: Besides these, `float` reads NaN and infinity. Excel translates its errors, such as
+#: #DIV/0!, #NAME? and #N/A.
+_MISSING = re.compile(r"[?\-\u2013\u2014]?|n/?a|null|none|#\S+[!?]|#n/?[adv]", re.I)
+_CURRENCY = r"[A-Z]{0,2}\$|[£¥\u20a0-\u20bf]"
+_NUMBER = re.compile(
+    rf"""
+    (?P<sign>[+-]?) (?P<currency>{_CURRENCY})? \ * (?P<inner_sign>[+-]?)
+    (?P<digits>
+        (?=\.?\d)
+        (?: [1-9]\d{{0,2}} (?:,\d\d)* (?:[,\ ']\d{{3}})+ | \d* )  # also 1,23,456
+        (?:\.\d*)? (?:[eE][+-]?\d+)?
+    )
+    \ * (?: (?P<final_currency>{_CURRENCY}) | (?P<unit>(?:[^\W\d]|[%‰°/])\D*?[23]?) )?
+    """,
+    re.VERBOSE,
+)
+#: No number is longer, and the limit bounds the time that `_NUMBER` takes.
+_MAX_LENGTH = 100
+_CHUNKS_AT_ONCE = 16
+# `float` would read 2024_01 as 202401.
+_PLAIN = str.maketrans("_\u2212\u2019\xa0\u2009\u202f", "~-'   ")
+#: Translations that make the point the decimal mark, by the mark of the text.
+_TRANSLATIONS = {".": _PLAIN, ",": _PLAIN | str.maketrans(".,", ",.")}
+
+
+class NotANumberError(Exception):
+    """The cell with the index `row` is not a number, or has another unit."""
+
+    def __init__(self, row: int) -> None:
+        super().__init__(row)
+        self.row = row
+
+
+def read_numbers(column: Column) -> dict[str, Array]:
+    """Return a column's numbers for each decimal mark with which all cells are read.
+
+    Missing numbers are NaN. Raises `NotANumberError` if no mark fits.
+    """
+    if not any("." in chunk or "," in chunk for chunk in column.chunks):
+        return dict.fromkeys(_TRANSLATIONS, _read_with_mark(column, "."))
+    readings, failed_rows = {}, []
+    for mark in _TRANSLATIONS:
+        try:
+            readings[mark] = _read_with_mark(column, mark)
+        except NotANumberError as error:
+            failed_rows.append(error.row)
+    if not readings:
+        raise NotANumberError(max(failed_rows))
+    return readings
+
+
+def _read_with_mark(column: Column, mark: str) -> Array:
+    values, notation = array("d"), _Notation()
+    for first in range(0, len(column.chunks), _CHUNKS_AT_ONCE):
+        text = JOINER.join(column.chunks[first : first + _CHUNKS_AT_ONCE])
+        cells, start = text.translate(_TRANSLATIONS[mark]).split(JOINER), len(values)
+        # `float` is many times faster than the patterns, which get only the cells that
+        # it refuses. `extend` keeps the earlier numbers, and `plain` then continues.
+        plain = map(float, cells)
+        while len(values) < start + len(cells):
+            try:
+                values.extend(plain)
+            except ValueError:
+                row = len(values)
+                values.append(notation.read_cell(cells[row - start], row))
+    numbers = np.frombuffer(values)
+    numbers[np.isinf(numbers)] = np.nan
+    # Beside 500, a unit such as in 2k or 50% would change the scale.
+    if 0 < len(notation.rows_with_unit) < np.isfinite(numbers).sum():
+        raise NotANumberError(notation.rows_with_unit[0])
+    return numbers
+
+
+class _Notation:
+    """Reads the cells of one column, which may have one currency and one unit."""
+
+    def __init__(self) -> None:
+        self.rows_with_unit = array("q")
+        self._currencies: set[str] = set()
+        self._units: set[str] = set()
+
+    def read_cell(self, cell: str, row: int) -> float:
+        """Return the number in a cell whose decimal mark is the point."""
+        text = cell.strip(BLANKS)
+        if _MISSING.fullmatch(text):
+            return math.nan
+        if text.startswith("(") and text.endswith(")"):  # as in accounting
+            text = f"-{text[1:-1]}"
+        match = _NUMBER.fullmatch(text) if len(text) <= _MAX_LENGTH else None
+        if match is None or (match["sign"] and match["inner_sign"]):
+            raise NotANumberError(row)
+        if currency := match["currency"] or match["final_currency"]:
+            self._currencies.add(currency)
+        if match["unit"]:
+            self._units.add(match["unit"].casefold())
+            self.rows_with_unit.append(row)
+        if len(self._currencies) > 1 or len(self._units) > 1:
+            raise NotANumberError(row)
+        digits = match["digits"].replace(",", "").replace(" ", "").replace("'", "")
+        return float(match["sign"] + match["inner_sign"] + digits)

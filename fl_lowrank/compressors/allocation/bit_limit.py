@@ -10,8 +10,10 @@ from __future__ import annotations
 MAX_LIMITED_NMSE = 0.3
 #: Smaller messages are cheap, so small models keep their precision.
 MIN_LIMIT_BYTES = 128_000
-#: The rate control aims slightly below the limit.
+#: The accepted sizes, as fractions of the limit. A size jumps where a matrix starts to
+#: send entries, so a narrower band would make large models encode several times.
 _NEAR_LIMIT = 0.9
+_ABOVE_LIMIT = 1.11
 
 
 def compute_byte_limit(max_bits: float, numel: int) -> float | None:
@@ -19,6 +21,11 @@ def compute_byte_limit(max_bits: float, numel: int) -> float | None:
     if numel <= MIN_LIMIT_BYTES:  # no default error target needs a byte per entry
         return None
     return max(max_bits * numel / 8.0, MIN_LIMIT_BYTES)
+
+
+def compute_accepted_sizes(limit: float) -> tuple[float, float]:
+    """Return the smallest and the largest size that count as being at a limit."""
+    return _NEAR_LIMIT * limit, _ABOVE_LIMIT * limit
 
 
 def reaches_limit(size: int, max_bits: float, numel: int) -> bool:

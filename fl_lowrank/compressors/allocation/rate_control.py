@@ -69,6 +69,8 @@ class Target:
         jumps where a matrix starts to send entries, so the range may be out of reach.
     tolerable_nmse : float
         The error up to which ``most`` overrides ``nmse``.
+    near_most : float
+        The size that counts as having reached ``most``; 0 for `SIZE_ACCEPTED` of it.
     """
 
     low: float = 0.0
@@ -77,6 +79,7 @@ class Target:
     most: float = 0.0
     may_fall_short: bool = False
     tolerable_nmse: float = MAX_TOLERABLE_NMSE
+    near_most: float = 0.0
 
     @property
     def max_nmse(self) -> float:
@@ -93,7 +96,8 @@ class Target:
         if self.nmse:
             misses.append(locate(nmse, _ERROR_ACCEPTED * self.max_nmse, self.max_nmse))
         if self.most:
-            by_size = -locate(size, SIZE_ACCEPTED * self.most, self.most)
+            near_most = self.near_most or SIZE_ACCEPTED * self.most
+            by_size = -locate(size, near_most, self.most)
             by_error = locate(nmse, _ERROR_ACCEPTED * self.nmse, self.nmse)
             misses.append(np.minimum(by_size, by_error))
         found: Floats = np.max(misses, axis=0)
@@ -208,12 +212,11 @@ class RateControl(Generic[Written]):
             peak = max(shard.peak for shard in self.shards)
             self.encode_at(0.99 * peak / max(DEAD_ZONES))  # sends the largest entry
 
-    def shrink_to(self, size: float, nmse: float) -> None:
-        """Encode a message again if it exceeds a size, as far as an error allows."""
+    def shrink_to(self, low: float, high: float, nmse: float) -> None:
+        """Shrink a larger message to low to high bytes, as far as an error allows."""
         results, (old_size, old_nmse) = dict(self.results), self._measure()
-        if old_size > size and old_nmse < _ERROR_ACCEPTED * nmse:
-            target = Target(SIZE_ACCEPTED * size, size, nmse)
-            self.encode_to(target, self.step, is_given=False)
+        if old_size > high and old_nmse < _ERROR_ACCEPTED * nmse:
+            self.encode_to(Target(low, high, nmse), self.step, is_given=False)
             if self.size > old_size:
                 self.results = results
 

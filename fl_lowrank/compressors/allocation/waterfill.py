@@ -35,7 +35,7 @@ from ...wire import payloads
 from ..common import check_bytes
 from ..quantization.sparse_dithering import MIN_ERROR
 from . import joint_payload
-from .bit_limit import MAX_LIMITED_NMSE
+from .bit_limit import MAX_LIMITED_NMSE, compute_accepted_sizes
 from .joint_payload import JOINT
 from .joint_quantizer import JointQuantizer, relative_payload
 from .rate_control import MAX_TOLERABLE_NMSE, SIZE_ACCEPTED, RateControl, Target
@@ -258,7 +258,7 @@ def encode_shards(
 ) -> State:
     """Have a rate control encode its shards as a compressor asks; return the state.
 
-    The message exceeds ``limit`` bytes only to meet `MAX_LIMITED_NMSE`.
+    The message grows beyond about ``limit`` bytes only to meet `MAX_LIMITED_NMSE`.
     """
     steps = used.step, (used.overall or 0.0) * control.rms
     given = min(filter(None, steps), default=0.0)
@@ -270,21 +270,24 @@ def encode_shards(
         else:
             control.encode_at(given)
         if limit is not None:
-            control.shrink_to(limit, MAX_LIMITED_NMSE)
+            control.shrink_to(*compute_accepted_sizes(limit), MAX_LIMITED_NMSE)
         return used.init(())
     control.calibration[:] = [read_number(state, key) for key in _CALIBRATION]
     if not given:
         most = max(size, used.most) if used.most else 0.0
         target = Target(SIZE_ACCEPTED * size, size, used.nmse or 0.0, most)
         if limit is not None:
-            target = replace(target, most=limit, tolerable_nmse=MAX_LIMITED_NMSE)
+            low, high = compute_accepted_sizes(limit)
+            target = replace(
+                target, near_most=low, most=high, tolerable_nmse=MAX_LIMITED_NMSE
+            )
         control.encode_to(
             target, read_number(state, STEP) or control.rms, is_given=False
         )
     elif size < num_bytes:
         control.encode_to(Target(size / _BAND, size * _BAND), given, is_given=True)
         if limit is not None:
-            control.shrink_to(limit, MAX_LIMITED_NMSE)
+            control.shrink_to(*compute_accepted_sizes(limit), MAX_LIMITED_NMSE)
     else:
         control.encode_at(control.finest)
     return _build_state(control.step, control.calibration.tolist())

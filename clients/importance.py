@@ -26,6 +26,7 @@ from fl_lowrank.runtime.default_device import device_of_app
 from fl_lowrank.types import Importance, State
 
 from .model_delta import TrainingResult
+from .own_records import hide_own_records
 
 #: The user's function: takes parameters, request and context; returns gradients by
 #: name.
@@ -80,7 +81,7 @@ class ImportanceUpdater:
         assert self.gradient is not None
         arrays = {n: x for n, x in arrays.items() if not n.endswith(UNKNOWN_SOURCE)}
         try:
-            with device_of_app():
+            with device_of_app(), hide_own_records(self.context):
                 return self.gradient(arrays, self.message, self.context)
         except Exception as error:
             log(WARNING, "Traceback of the gradient function:", exc_info=error)

@@ -20,6 +20,7 @@ from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
+from .own_records import hide_own_records
 from .run_log import log_once
 from .settings import AnyModel as AnyModel  # release 0.13 defined it here
 from .settings import InitialSetting, copy_to_record
@@ -47,7 +48,7 @@ class InitialArrays:
         record = self.source
         if not isinstance(record, ArrayRecord):
             arguments = [context] if _takes_context(self.source) else []
-            with LOADING, device_of_app():
+            with LOADING, device_of_app(), hide_own_records(context):
                 try:
                     model = self.source(*arguments)
                 except Exception as error:  # the client can still take part

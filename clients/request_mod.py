@@ -34,6 +34,7 @@ from fl_lowrank.wire.keys import REFUSAL_KEY, REQUEST_KEY
 
 from . import overrides, pipeline
 from .legacy_parameters import LEGACY_PARAMETERS
+from .own_records import hide_own_records, show_own_records
 from .run_log import log_once, mark_logged
 from .storage import Home, client_key, home_of
 
@@ -83,11 +84,17 @@ class RequestMod(ABC):
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
         """Answer a message; a coalesced message gets a coalesced reply."""
-        if not _needs_pipeline(message.content):
-            return self._handle_request(message, context, call_next)
-        with pipeline.default_device.cpu_by_default():
-            call_next = pipeline.default_device.device_of_app()(call_next)
-            return self._unwrap_and_handle(message, context, call_next)
+
+        def call_app(message: Message, context: Context) -> Message:
+            with hide_own_records(context):
+                return call_next(message, context)
+
+        with show_own_records(context):
+            if not _needs_pipeline(message.content):
+                return self._handle_request(message, context, call_app)
+            with pipeline.default_device.cpu_by_default():
+                on_device = pipeline.default_device.device_of_app()(call_app)
+                return self._unwrap_and_handle(message, context, on_device)
 
     def _unwrap_and_handle(
         self, message: Message, context: Context, call_next: ClientAppCallable

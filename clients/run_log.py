@@ -9,6 +9,8 @@ from flwr.app import ConfigRecord, Context
 
 from fl_lowrank.flower.internals import is_deployed, log
 
+from .own_records import show_own_records
+
 #: Key of a record in a deployed client's Context. It maps each message that is
 #: logged once per run to the last run that logged it.
 _LOGGED_KEY = "fl-lowrank-told"
@@ -30,7 +32,9 @@ def mark_logged(context: Context | None, text: str) -> bool:
     """
     logged: MutableMapping[str, Any] = _logged
     if isinstance(context, Context) and is_deployed():
-        logged = context.state.config_records.setdefault(_LOGGED_KEY, ConfigRecord())
+        with show_own_records(context):  # we may log within a function of the app
+            records = context.state.config_records
+            logged = records.setdefault(_LOGGED_KEY, ConfigRecord())
     run = str(getattr(context, "run_id", ""))
     is_new = logged.get(text) != run
     logged[text] = run

@@ -7,8 +7,6 @@ Flower puts the fields of a ``FitIns`` into records named ``fitins.parameters`` 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from copy import copy, deepcopy
 from logging import WARNING
 
@@ -65,12 +63,7 @@ def serve(
         record = content.array_records.get(f"{task}ins.parameters")
         if record and wire.holds_request(to_tensors(record), _type_of(record)):
             return _serve_request(task, answer, message, context, app)
-
-    def call_app(message: Message, context: Context) -> Message:
-        with _hiding_own_state(context):
-            return app(message, context)
-
-    return answer(message, context, call_app)
+    return answer(message, context, app)
 
 
 def fetch_parameters(
@@ -83,9 +76,7 @@ def fetch_parameters(
     metadata = copy(message.metadata)
     metadata.message_type = "get_parameters"
     content = RecordDict({"getparametersins.config": ConfigRecord()})
-    with _hiding_own_state(context):
-        context = deepcopy(context)
-    reply = app(make_message(metadata=metadata, content=content), context)
+    reply = app(make_message(metadata=metadata, content=content), deepcopy(context))
     record = reply.content.array_records["getparametersres.parameters"]
     return to_record(to_tensors(record), _type_of(record)) or ArrayRecord()
 
@@ -159,8 +150,7 @@ def _serve_request(
         records = {f"{ins}.parameters": _unnamed(to_tensors(model), NUMPY)}
         content = RecordDict({**original, **records})
         content.pop(masked.PLAN_KEY, None)
-        with _hiding_own_state(context):
-            result = app(_with_content(message, content), context)
+        result = app(_with_content(message, content), context)
         results.append(result)
         if result.has_error():
             return result
@@ -205,17 +195,6 @@ def _compress_masked_result(
     if omitted is None:
         return RecordDict()
     return RecordDict({MASKING_KEY: ConfigRecord({MASKING_KEY: omitted})})
-
-
-@contextmanager
-def _hiding_own_state(context: Context) -> Iterator[None]:
-    """Hide the mod's records; legacy apps take an empty state for their first call."""
-    keys = [key for key in context.state if key.startswith(REQUEST_KEY)]
-    hidden = {key: context.state.pop(key) for key in keys}
-    try:
-        yield
-    finally:
-        context.state.update(hidden)
 
 
 def _translate_result(res: str, result: RecordDict, model: ArrayRecord) -> RecordDict:

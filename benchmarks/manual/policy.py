@@ -232,7 +232,7 @@ def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
         "downlink": bool(downlinks),
         "downlink step": any(map(follows_updates, downlinks)),
         "refactoring": observed.is_refactored,
-        "reshaped replies": observed.reshaped_share > 0.0,
+        "reshaped replies": observed.lacks_updates or observed.reshaped_share > 0.0,
     }
     return [mechanism for mechanism in applies if applies[mechanism]]
 

@@ -71,15 +71,17 @@ class Observations:
         Whether the server factors its model again in every round.
     reshaped_share : float
         The share of the uncompressed uplink that clients returned in other shapes.
-        It is 1 while their replies have held no update of the model at all.
     ratio_factor : float
         Multiplies each ``ratio``, so that a model widened to float64 costs no more.
+    lacks_updates : bool
+        Whether the clients' replies have held no update of the model at all.
     """
 
     has_variates: bool = False
     is_refactored: bool = False
     reshaped_share: float = 0.0
     ratio_factor: float = 1.0
+    lacks_updates: bool = False
 
 
 @dataclass(frozen=True)
@@ -125,7 +127,10 @@ class Requirements:
         """The limit on all error targets, if errors would stay in the model."""
         if self.observed.is_refactored:
             return REFACTORED_NMSE
-        if self.observed.reshaped_share > _RESHAPED_SHARE:
+        if (
+            self.observed.lacks_updates
+            or self.observed.reshaped_share > _RESHAPED_SHARE
+        ):
             return _RESHAPED_NMSE
         return None
 

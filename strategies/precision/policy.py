@@ -75,8 +75,9 @@ class PrecisionPolicy:
         return Observations(
             has_variates=self.has_variates,
             is_refactored=self.refactoring.is_found,
-            reshaped_share=1.0 if self.has_updates is False else reshaped_share,
+            reshaped_share=reshaped_share,
             ratio_factor=compute_ratio_factor(model.layout, self.narrow_arrays),
+            lacks_updates=self.has_updates is False,
         )
 
     def observe_reply(self, answer: ReceivedReply) -> None:

@@ -153,6 +153,7 @@ def choose(update_rms, history=None, **given):
         ({"has_variates": True}, False, 0.5 * UPDATE, None),
         ({"is_refactored": True}, True, math.inf, Reason.REFACTORED),
         ({"reshaped_share": 0.5}, True, math.inf, Reason.RESHAPED_REPLIES),
+        ({"lacks_updates": True}, True, math.inf, Reason.RESHAPED_REPLIES),
         ({"reshaped_share": 0.05}, True, 0.5 * UPDATE, None),
     ],
 )

@@ -51,7 +51,7 @@ STRATEGIES = {
 OBSERVATIONS = [
     Observations(*values)
     for values in product([False, True], [False, True], [0.0, 0.5], [1.0, 0.5])
-]
+] + [Observations(lacks_updates=True)]
 
 
 def read_shared(spec):

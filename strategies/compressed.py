@@ -29,7 +29,7 @@ from .aggregation.inbox import Inbox
 from .aggregation.patience import Patience
 from .aggregation.round import Round
 from .attributes import ForwardedAttributes
-from .grid import is_compressed_grid, is_grid
+from .grid import is_compressed_grid
 from .inner import traits
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose, rebuild_metrics
@@ -43,6 +43,7 @@ from .running.custom_loop import run_custom_loop
 from .running.loop import EvaluateFn, RunArguments, ShouldStop, run_rounds
 from .running.resending import ResendingGrid
 from .running.run import Run, count_completed_rounds
+from .running.start_arguments import StartArguments
 from .settings import (
     DEFAULT_FEEDBACK,
     DEFAULT_MAX_NORM,
@@ -535,15 +536,15 @@ class Compressed(ForwardedAttributes, Strategy):
         resume = values.parse_path(kwargs.pop("resume", None)) or settings.resume
         settings = replace(settings, resume=resume)
         evict = kwargs.pop("evict", ())
-        if not any(map(is_grid, [*args, *kwargs.values()])):
+        arguments = StartArguments(self.inner.start, args, kwargs)
+        if not arguments.find_grids():
             self._report_missing_run(_NO_GRID, settings)
             return self.inner.start(*args, **kwargs)
         with self._running():
             return run_custom_loop(
                 self.inner,
                 settings,
-                args,
-                kwargs,
+                arguments,
                 evict=evict,
                 samples_freely=self._samples_freely,
                 on_run=self._set_run,

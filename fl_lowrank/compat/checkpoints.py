@@ -37,7 +37,13 @@ _FEEDBACK_STATE = {
     "trials": {"first": "unknown", "advanced": ()},  # no model has this digest
 }
 _RECOVERY = {"helped": False, "pause": 0, "successes": 0}
-_PROGRESS = {"first": (), "evaluated": True, "app_keys": (), "configs": {}}
+_PROGRESS = {
+    "first": (),
+    "evaluated": True,
+    "app_keys": (),
+    "configs": {},
+    "outdated": False,
+}
 #: A ledger has either its entries, as in early releases, or their totals.
 LEDGER_DEFAULTS = {
     "entries": np.empty(0),

@@ -47,6 +47,9 @@ class TrainingProgress:
         The keys of the ledger's metrics that the app uses for metrics of its own.
     configs : dict
         The changes to the ``"train"`` and the ``"evaluate"`` config.
+    is_model_outdated : bool
+        Whether ``arrays`` is older than ``round``, or empty, since a custom loop has
+        sent no model that all messages of the last round shared.
     """
 
     arrays: ArrayRecord
@@ -56,6 +59,7 @@ class TrainingProgress:
     is_evaluated: bool = False
     app_keys: frozenset[str] = frozenset()
     configs: dict[str, ConfigChanges] = field(default_factory=dict)
+    is_model_outdated: bool = False
     _lines: dict[str, dict[int, bytes]] = field(default_factory=dict)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -111,6 +115,7 @@ class TrainingProgress:
             "evaluated": self.is_evaluated,
             "app_keys": sorted(self.app_keys),
             "configs": {name: x.state_dict() for name, x in self.configs.items()},
+            "outdated": self.is_model_outdated,
         }
 
     def _serialize_table(self, table: str) -> NDArray[np.uint8]:
@@ -138,4 +143,5 @@ class TrainingProgress:
             is_evaluated=plain["evaluated"],
             app_keys=frozenset(plain["app_keys"]),
             configs={name: ConfigChanges(x) for name, x in plain["configs"].items()},
+            is_model_outdated=plain["outdated"] or not plain["arrays"],
         )

@@ -18,9 +18,10 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import log
-from fl_lowrank.flower.serialization import is_serializable
+from fl_lowrank.flower.serialization import is_serializable, pack, unpack
 
 from .plain_values import from_plain, to_plain
+from .round_hook import RoundHook
 from .traits import unwrap_strategies
 
 #: Objects that are saved through their ``state_dict``.
@@ -50,6 +51,10 @@ class InnerState:
     parameters of a module, settings and functions are not saved: the resuming strategy
     provides them. Any other attribute is named in a warning on resume.
 
+    A custom loop writes its checkpoint within a round, and a resume repeats that round.
+    The checkpoint then holds the attributes from before that round's call of
+    ``configure_train``, whose changes would otherwise apply twice.
+
     Parameters
     ----------
     strategy : Strategy, optional
@@ -61,6 +66,11 @@ class InnerState:
         If the strategy has a state that cannot be saved.
     """
 
+    #: The state before the latest ``configure_train``, until its messages are sent.
+    _before_configuring: list[list[Any]] | None = None
+    #: The state before the round whose messages have been sent, until that round ends.
+    _before_round: list[list[Any]] | None = None
+
     def __init__(self, strategy: Strategy | None) -> None:
         self._layers = list(unwrap_strategies(strategy))
         for layer in self._layers:
@@ -70,10 +80,35 @@ class InnerState:
                     "cannot be saved; remove checkpoint= or accountant="
                 )
                 raise SettingError(msg)
+        self.record_initial_values()
+
+    def record_initial_values(self) -> None:
+        """Take the present plain values for those that a resuming strategy provides."""
         self._first = [_record_initial_values(layer) for layer in self._layers]
+
+    def record_configuring(self) -> None:
+        """Copy the state, since ``configure_train`` is about to run."""
+        self._before_configuring = unpack(b"".join(pack(self._read_state())))
+
+    def record_training(self, *, is_new_round: bool) -> None:
+        """Note that training messages are being sent."""
+        if is_new_round:
+            self._before_round = self._before_configuring
+        self._before_configuring = None
+
+    def record_round_end(self) -> None:
+        """Note that a resume would no longer repeat the last round."""
+        self._before_round = None
+
+    def discard_copies(self) -> None:
+        """Let the next checkpoint hold the present state."""
+        self._before_round = self._before_configuring = None
 
     def state_dict(self) -> list[list[Any]]:
         """Return the class name and the saved attributes of each strategy."""
+        return self._before_round or self._before_configuring or self._read_state()
+
+    def _read_state(self) -> list[list[Any]]:
         return [
             [type(layer).__name__, _save_attributes(layer, first)]
             for layer, first in zip(self._layers, self._first, strict=True)
@@ -103,9 +138,13 @@ class InnerState:
 
 
 def _list_attributes(strategy: object) -> dict[str, Any]:
-    """Return a strategy's attributes, except the strategy that it wraps."""
+    """Return a strategy's attributes, except our hook and the strategy it wraps."""
     wrapped = {id(layer) for layer in unwrap_strategies(strategy)}
-    return {k: v for k, v in vars(strategy).items() if id(v) not in wrapped}
+    return {
+        name: value
+        for name, value in vars(strategy).items()
+        if id(value) not in wrapped and not isinstance(value, RoundHook)
+    }
 
 
 def _record_initial_values(strategy: object) -> dict[str, Any]:

@@ -2,87 +2,108 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from logging import INFO, WARNING
 
-from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from fl_lowrank.flower.internals import log
+
 from ..fedbuff import FedBuff
-from ..grid import CompressedGrid, is_grid
+from ..grid import CompressedGrid
+from ..inner.round_hook import remove_round_hook
 from ..settings import Settings
 from .run import Run
+from .start_arguments import StartArguments
+
+_COUNTS_AGAIN = (
+    "Compressed: rounds done: %s. %s has its own start(), which counts from 1 again, "
+    "and so needs only the remaining rounds"
+)
+_NO_MODEL_ARGUMENT = (
+    "Compressed: expected the model among the arguments of %s.start(), as an "
+    "ArrayRecord, found none, so the run cannot continue from the trained model unless "
+    "the strategy keeps that model in an attribute; pass the model as initial_arrays"
+)
 
 
 def run_custom_loop(
     inner: Strategy,
     settings: Settings,
-    args: Sequence[Any],
-    kwargs: dict[str, Any],
+    arguments: StartArguments,
     *,
     evict: str | Sequence[str],
     samples_freely: Callable[[Grid], bool],
     on_run: Callable[[Run], None],
 ) -> Result:
-    """Call ``inner.start(*args, **kwargs)``, with a `CompressedGrid` for its Grid.
+    """Call ``inner.start`` with some arguments, and a `CompressedGrid` for its Grid.
 
     A resumed strategy starts from the model that was last sent to the clients, and
     counts its rounds from 1 again. `FedBuff` resumes from its last model version.
     ``on_run`` receives the run before the loop begins.
     """
-    settings = replace(settings, who="CompressedGrid", linear=False)
+    try:
+        grid = _wrap_grids(inner, settings, arguments, samples_freely)
+        run = grid._run
+        on_run(run)
+        if evict:
+            run.evict(evict)
+        if isinstance(inner, FedBuff):
+            arguments.values["progress"] = grid.lead()  # checkpoints need its versions
+            run.log_sampling_seed()
+        elif run.is_resumed:
+            log(INFO, _COUNTS_AGAIN, run.progress.round, type(inner).__name__)
+        if run.is_resumed:
+            _pass_trained_model(inner, grid, arguments)
+        result: Result = arguments.call(inner.start)
+    finally:
+        remove_round_hook(inner)
 
-    # The app's start() may have any signature, so arguments are found by their values.
-    grids = list[CompressedGrid]()
-
-    def wrap(grid: Grid) -> CompressedGrid:
-        wrapped = CompressedGrid._from_settings(
-            grid, settings, inner, samples_freely=samples_freely(grid)
-        )
-        grids.append(wrapped)
-        return wrapped
-
-    args, kwargs = _replace_arguments(args, kwargs, is_grid, wrap)
-    grid = grids[-1]
-    on_run(grid._run)
-
-    # Continue from the checkpoint.
-    model = grid.last_model
-    if model is not None:
-        args, kwargs = _replace_arguments(args, kwargs, _is_model, lambda _: model)
-    if evict:
-        grid._run.evict(evict)
-    if isinstance(inner, FedBuff):
-        kwargs["progress"] = grid.lead()  # checkpoints need its versions
-        grid._run.log_sampling_seed()
-
-    result = inner.start(*args, **kwargs)
-
+    run.restore_strategy()  # in case no round has remained
     if isinstance(result, Result):  # the app's start() may return anything
-        grid.save(result.arrays)
+        if result.arrays:
+            grid.save(result.arrays)
+        elif run.has_begun:
+            run.save_checkpoint()
+        elif run.is_resumed:  # no round has remained
+            result.arrays = run.progress.arrays
     if isinstance(inner, FedBuff):
-        progress = grid._run.progress
         for version, metrics in result.train_metrics_clientapp.items():
-            metrics.update(progress.omit_app_keys(grid.ledger.round(version)))
-    grid._run.state.log_summary()
+            metrics.update(run.progress.omit_app_keys(grid.ledger.round(version)))
+    run.state.log_summary()
     return result
 
 
-def _is_model(value: object) -> bool:
-    return isinstance(value, ArrayRecord)
+def _wrap_grids(
+    inner: Strategy,
+    settings: Settings,
+    arguments: StartArguments,
+    samples_freely: Callable[[Grid], bool],
+) -> CompressedGrid:
+    """Compress the grids among the arguments; return the one with the checkpoint."""
+    settings = replace(settings, who="CompressedGrid", linear=False)
+    grids = {key: arguments.values[key] for key in arguments.find_grids()}
+    # The strategy must not have the hook of a grid yet, which looks like an override.
+    is_free = {key: samples_freely(grid) for key, grid in grids.items()}
+    wrapped = dict[int, CompressedGrid]()
+    for key, grid in grids.items():
+        if id(grid) not in wrapped:
+            wrapped[id(grid)] = CompressedGrid._from_settings(
+                grid, settings, inner, samples_freely=is_free[key]
+            )
+            settings = replace(settings, checkpoint=None, resume=None)
+        arguments.values[key] = wrapped[id(grid)]
+    return next(iter(wrapped.values()))
 
 
-def _replace_arguments(
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    is_selected: Callable[[object], bool],
-    change: Callable[[Any], object],
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a call, with ``change`` applied to selected ones."""
-
-    def convert(value: object) -> object:
-        return change(value) if is_selected(value) else value
-
-    return tuple(map(convert, args)), {k: convert(v) for k, v in kwargs.items()}
+def _pass_trained_model(
+    inner: Strategy, grid: CompressedGrid, arguments: StartArguments
+) -> None:
+    """Replace the initial model by the checkpoint's, or warn that this fails."""
+    key = arguments.find_model()
+    if key is None:
+        log(WARNING, _NO_MODEL_ARGUMENT, type(inner).__name__)
+    elif (model := grid.last_model) is not None:  # which warns itself
+        arguments.values[key] = model

@@ -115,6 +115,10 @@ class Run:
         False for ``uplink=None``, which leaves messages and sampling as in Flower.
     progress : TrainingProgress
         The global model, the round number and the metrics.
+    inner_state : InnerState
+        The part of the checkpoint that belongs to the strategy.
+    is_resumed : bool
+        Whether the run continues from a checkpoint.
     replays : bool
         Whether every client may see every model of the run.
     has_begun : bool
@@ -153,14 +157,15 @@ class Run:
         if settings.arguments.personal and not self.compresses:
             self.state.advice.warn_once(_PERSONAL_IS_OFF)
         self._is_saved = settings.checkpoint is not None or settings.resume is not None
-        self._inner_state = InnerState(strategy if self._is_saved else None)
+        self.inner_state = InnerState(strategy if self._is_saved else None)
         self.has_begun = False
         self.progress = TrainingProgress(ArrayRecord())
         self._checkpoint: dict[str, Any] = {}  # its content, until the run begins
         if settings.resume is not None:
             stored = read_for_resume(settings.who, settings.resume, "book")
             self._checkpoint = stored or {}
-        if self._checkpoint:
+        self.is_resumed = bool(self._checkpoint)
+        if self.is_resumed:
             self.progress = TrainingProgress.from_state_dict(
                 self._checkpoint["progress"]
             )
@@ -186,6 +191,8 @@ class Run:
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "_sampling_seed" not in state:  # before release 0.13
             self._sampling_seed = state["settings"].seed
+        if "_inner_state" in state:  # before release 0.19
+            state["inner_state"] = state.pop("_inner_state")
         vars(self).update(state, lock=RLock(), registration_lock=Lock())
 
     def start(
@@ -342,7 +349,7 @@ class Run:
     def restore_strategy(self) -> None:
         """Restore the strategy's state from the checkpoint, once."""
         if "inner" in self._checkpoint:
-            self._inner_state.load_state_dict(self._checkpoint.pop("inner"))
+            self.inner_state.load_state_dict(self._checkpoint.pop("inner"))
 
     def outlasts_missing_nodes(self) -> bool:
         """Return whether to wait for nodes beyond ``node_timeout``, as Flower does.
@@ -438,7 +445,7 @@ class Run:
         state |= {
             "downlink": run_state.downlink.save(self._references),
             "progress": self.progress.state_dict(),
-            "inner": self._inner_state.state_dict(),
+            "inner": self.inner_state.state_dict(),
             "sampling_seed": self._sampling_seed,
         }
         run_id = run_state.feedback_state.run_id

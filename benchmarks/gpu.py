@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import logging
 import platform
+import re
 import subprocess
 import sys
 import tempfile
@@ -16,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 
@@ -53,6 +55,8 @@ RAY_RUN = (
 )
 _NUM_ROUNDS = 3
 _SIGNAL_RANK = 48
+#: A line of pytest's summary of warnings, from the name of the file that has warned.
+_WARNING = re.compile(r"^  \S.*?([^/\\\n]+:\d+: \w+: .*)", re.MULTILINE)
 
 
 class StepError(Exception):
@@ -110,11 +114,16 @@ def check_devices() -> str:
     return "; ".join(lines)
 
 
-def run_tests() -> str:
-    """Run the `TESTS` that need a GPU; none may be skipped."""
+def run_tests(warnings: list[str]) -> str:
+    """Run the `TESTS` that need a GPU, and add their warnings to a list.
+
+    No test may be skipped. Another package's warning fails no test.
+    """
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--color=no"]
     command += ["-m", "gpu", *TESTS]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    summary = done.stdout.partition(" warnings summary ")[2]
+    warnings += dict.fromkeys(_WARNING.findall(summary))
     lines = done.stdout.strip().splitlines() or ["pytest has printed nothing"]
     if done.returncode or "skipped" in lines[-1]:
         print(done.stdout, done.stderr)
@@ -217,14 +226,6 @@ def _count_free_bytes() -> int:
     return sum(torch.cuda.mem_get_info(i)[0] for i in range(torch.cuda.device_count()))
 
 
-STEPS: dict[str, Callable[[], str]] = {
-    "Devices": check_devices,
-    "GPU tests": run_tests,
-    "Default uplink of a ResNet-18": time_uplink,
-    "Three rounds on Ray": train_on_ray,
-}
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the steps, and write the report; return 1 if a step has failed."""
     parser = argparse.ArgumentParser("python -m benchmarks.gpu", description=__doc__)
@@ -233,19 +234,30 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = ["# GPU report of fl-lowrank", ""]
     lines += [f"- {line}" for line in describe_machine()]
     lines += ["", "| Step | Result | Time | Details |", "|---|---|---|---|"]
-    has_failed = False
-    for name, step in STEPS.items():
+    has_failed, warnings = False, list[str]()
+    steps: dict[str, Callable[[], str]] = {
+        "Devices": check_devices,
+        "GPU tests": partial(run_tests, warnings),
+        "Default uplink of a ResNet-18": time_uplink,
+        "Three rounds on Ray": train_on_ray,
+    }
+    for name, step in steps.items():
         print(f"{name} ...", flush=True)
         begin = time.monotonic()
         try:
             with quiet(logging.WARNING):
                 result, details = "passed", step()
-        except (StepError, SimulationError, RuntimeError) as error:  # also CUDA's
-            result, details, has_failed = "FAILED", " ".join(str(error).split()), True
+        except Exception as error:  # drivers and compilers raise any class
+            is_ours = isinstance(error, StepError | SimulationError)
+            text = str(error) if is_ours else f"{type(error).__name__}: {error}"
+            result, details, has_failed = "FAILED", " ".join(text.split()), True
         seconds = time.monotonic() - begin
         lines.append(f"| {name} | {result} | {seconds:.0f} s | {details} |")
         if has_failed and step is check_devices:
             break
+    if warnings:
+        lines += ["", "## Warnings of other packages in the GPU tests", ""]
+        lines += [f"- {text}" for text in warnings]
     out.write_text("\n".join(lines) + "\n", "utf-8")
     print("", *lines, "", f"The report is in {out}.", sep="\n")
     return int(has_failed)

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from fl_lowrank.compressors import Waterfill
-from fl_lowrank.errors import SettingError
+from fl_lowrank.errors import CompressionError, SettingError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.codec import SMALL, Layout, ModelCodec, layout_of
 from fl_lowrank.model.lazy import provide
@@ -118,7 +118,7 @@ class DeviceCodec(ModelCodec):
         """Encode like `ModelCodec.encode`; the returned state is on the CPU.
 
         If encoding fails on the GPU, usually because it is out of memory, it is
-        repeated on the CPU.
+        repeated on the CPU. Only the library's own errors would occur there too.
         """
         takes_gpu = self.device == "cuda"
         if self.device == "auto":
@@ -134,9 +134,11 @@ class DeviceCodec(ModelCodec):
                     )
                     .on_cpu()
                 )
-            except RuntimeError as error:  # cuBLAS and others raise no specific class
-                reason = str(error).partition("\n")[0] or "out of memory"
-                log(WARNING, "%s: %s", GPU_FAILED, reason)
+            except CompressionError:
+                raise
+            except Exception as error:  # drivers and compilers raise any class
+                reason = str(error).partition("\n")[0]
+                log(WARNING, "%s: %s: %s", GPU_FAILED, type(error).__name__, reason)
         return super().encode(update, state, rng, lossless, relative)
 
 

@@ -37,6 +37,14 @@ hypothesis.settings.load_profile("fixed")
 
 #: A prime, so that the sampled cases vary in each of several parameters.
 SAMPLED = 7
+#: On a GPU, PyTorch and its compilers warn of things that we cannot foresee. Such a
+#: warning may name a line of ours, so our own warnings are told by their text.
+GPU_WARNINGS = (
+    "default",
+    "error::pytest.PytestWarning",
+    "error:.* is deprecated, but keeps working",
+    r"error:compressor\W",
+)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -75,10 +83,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     Tests marked as in ``slow(minutes=5)`` or ``ci(minutes=2)`` run first, so that no
     worker is still busy with one when the others finish. The rest keep their order, and
-    so share fixtures.
+    so share fixtures. In tests marked ``gpu``, another package's warning is no error.
     """
     cases: Counter[tuple[pytest.Item | None, str]] = Counter()
     for item in items:
+        if item.get_closest_marker("gpu"):
+            item.add_marker(pytest.mark.filterwarnings(*GPU_WARNINGS))
         if item.get_closest_marker("sampled"):
             if cases[item.parent, item.originalname] % SAMPLED:
                 item.add_marker(pytest.mark.slow)

@@ -95,6 +95,14 @@ def test_simulations_declare_what_they_import() -> None:
     assert own == set(simulations.PACKAGES)
 
 
+def test_the_constraints_suit_every_build_of_pytorch() -> None:
+    lines = (ROOT / "constraints.txt").read_text("utf-8").splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    assert "torch" in {pin.name for pin in pins}
+    assert not [x for x in pins if x.name.startswith(("cuda-", "nvidia-", "triton"))]
+    assert not [x for x in pins if "+" in str(x.specifier)]  # as in 2.15.0+cpu
+
+
 def test_flower_installs_what_the_app_imports() -> None:
     """Flower runs ``uv sync``, which also installs the default dependency groups."""
     (group,) = PYPROJECT["tool"]["uv"]["default-groups"]

@@ -34,6 +34,14 @@ def product(a: Tensor, b: Tensor) -> Tensor:
     return (a.to(work) @ b.to(work)).to(a.dtype)
 
 
+def multiply_batches(a: Tensor, b: Tensor) -> Tensor:
+    """Return ``a @ b`` for two batches of matrices, whose inner size may be 1.
+
+    On CUDA, PyTorch sends such outer products to Triton, which first compiles a kernel.
+    """
+    return a * b if a.shape[-1] == 1 else a @ b
+
+
 def product_dtype(x: Tensor) -> torch.dtype:
     """Return the dtype in which products with ``x`` are computed at full precision."""
     if x.dtype != torch.float32 or x.device.type not in _BACKENDS:

@@ -23,3 +23,39 @@ def test_a_fallback_to_the_cpu_is_a_failure(monkeypatch):
     monkeypatch.setattr(torch.cuda, "reset_peak_memory_stats", lambda: None)
     with pytest.raises(gpu.StepError, match="no kernel image"):
         gpu.time_uplink()
+
+
+WARNING_TESTS = """
+import warnings
+import pytest
+import torch
+from fl_lowrank.research.averaging import CompressedMean
+from fl_lowrank.runtime.lazy_names import warn_deprecated
+
+pytestmark = pytest.mark.gpu
+torch.cuda.is_available = lambda: True
+
+def test_foreign():
+    warnings.warn("compiling a kernel")
+
+def test_deprecated():
+    warn_deprecated("old", "new")
+
+def test_unused_rule():
+    CompressedMean({"w": torch.zeros(3)}, "missing: f16(); *: f16()", rank=0)
+"""
+
+
+def test_the_report_lists_other_packages_warnings(tmp_path, monkeypatch):
+    tests, report = tmp_path / "test_warning.py", tmp_path / "report.md"
+    tests.write_text(WARNING_TESTS)
+    options = "-c", "pyproject.toml", "-p", "tests.conftest"
+    monkeypatch.setattr(gpu, "TESTS", (*options, str(tests)))
+    monkeypatch.setattr(gpu, "check_devices", str)
+    monkeypatch.setattr(gpu, "time_uplink", str)
+    monkeypatch.setattr(gpu, "train_on_ray", {}.popitem)
+    assert gpu.main(["--out", str(report)]) == 1
+    text = report.read_text()
+    assert "2 failed, 1 passed, 1 warning" in text
+    assert text.endswith("\n- test_warning.py:12: UserWarning: compiling a kernel\n")
+    assert "| KeyError: 'popitem(): dictionary is empty' |" in text

@@ -18,7 +18,7 @@ from fl_lowrank.clients.device_codec import (
     check_gpu,
     is_faster_on_gpu,
 )
-from fl_lowrank.errors import SettingError
+from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.rng import Rng
 from fl_lowrank.wire.payloads import num_bytes
@@ -155,11 +155,15 @@ def test_the_estimate_matches_what_the_default_uplink_asks_of_a_gpu(monkeypatch)
         RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `gemm`"),
         RuntimeError("cusolver error: CUSOLVER_STATUS_INTERNAL_ERROR"),
         torch.linalg.LinAlgError("cusolver error: CUSOLVER_STATUS_ALLOC_FAILED"),
+        FileNotFoundError("No such file or directory: 'gcc'"),
+        UserWarning("a warning that the app has turned into an error"),
+        ValueError("Pointer argument cannot be accessed from Triton"),
+        AssertionError(),
     ],
     ids=repr,
 )
-def test_gpu_out_of_memory_falls_back_to_the_cpu(
-    monkeypatch: pytest.MonkeyPatch, error: RuntimeError
+def test_any_failure_on_the_gpu_falls_back_to_the_cpu(
+    monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     def raise_error(tensors: object) -> None:
         raise error
@@ -167,8 +171,18 @@ def test_gpu_out_of_memory_falls_back_to_the_cpu(
     monkeypatch.setattr("fl_lowrank.clients.device_codec._on_gpu", raise_error)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     update = {"w": torch.randn(1 << 20)}
-    message = DeviceCodec(make_request("f16()"), "auto").encode(update, {}, Rng(1))
+    with logged() as lines:
+        message = DeviceCodec(make_request("f16()"), "auto").encode(update, {}, Rng(1))
     assert message == ModelCodec("f16()").encode(update, {}, Rng(1))
+    assert lines == [f"{GPU_FAILED}: {type(error).__name__}: {error}"]
+
+
+def test_our_own_error_is_no_failure_of_the_gpu(monkeypatch):
+    monkeypatch.setattr("fl_lowrank.clients.device_codec._on_gpu", dict)
+    codec = DeviceCodec(make_request("ecsq(nmse=0.1)"), "cuda")
+    with logged() as lines, pytest.raises(InputError):
+        codec.encode({"w": torch.full((1000,), torch.nan)}, {}, Rng(1))
+    assert not lines
 
 
 def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
@@ -179,7 +193,9 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     update = {"w": torch.randn(1 << 20), "b": torch.zeros(5), "c": torch.randn(1000)}
     codec = make_request("waterfill(ratio=0.01)")
-    found = DeviceCodec(codec, "auto").encode(update, {}, Rng(1))
+    with logged() as lines:
+        found = DeviceCodec(codec, "auto").encode(update, {}, Rng(1))
+    assert not lines
     expected = DeviceCodec(codec, "cpu").encode(update, {}, Rng(1))
     assert found == expected
     assert found.measure_distortion() == expected.measure_distortion()
@@ -210,9 +226,10 @@ def test_no_step_mixes_tensors_of_gpu_and_cpu(
         expected.append(
             DeviceCodec(make_request(spec), "cpu").encode(update, states[0], rng)
         )
-        with SimulatedGpu():
+        with SimulatedGpu(), logged() as lines:
             codec = DeviceCodec(make_request(spec), "cuda")
             found.append(codec.encode(update, states[1], rng))
+        assert not lines
         states = expected[-1][1], found[-1][1]
     assert [data for data, _ in found] == [data for data, _ in expected]
 

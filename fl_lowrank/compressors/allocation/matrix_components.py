@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ...numerics.linalg import decompose, orthonormal
+from ...numerics.products import multiply_batches
 from ...rng import Rng
 from ...sampling import spread_indices
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
@@ -117,7 +118,7 @@ class MatrixBatch:
             self._drop_components()
         if has_remainder:
             basis = self._select_basis(self._squares.shape[1] // 3 + 1)  # typical rank
-            rest = sample - basis @ (basis.mT @ sample)
+            rest = sample - multiply_batches(basis, basis.mT @ sample)
             self._remainder = EntryCosts(rest.flatten(1))
 
     def _compute_first_components(self, x: Tensor) -> None:
@@ -198,7 +199,7 @@ class MatrixBatch:
             return self._entries
         basis, scales = self._prepare_long_factor(self._step)
         levels = ((basis * scales).mT @ self._sample).round_()
-        sent = (basis / scales).nan_to_num_(0.0, 0.0, 0.0) @ levels
+        sent = multiply_batches((basis / scales).nan_to_num_(0.0, 0.0, 0.0), levels)
         return EntryCosts((self._sample - sent).flatten(1))
 
     def choose_dead_zones(self, step: float) -> Floats:
@@ -316,7 +317,9 @@ class MatrixBatch:
             short = projected  # no row of it is sent
         # The ridge term has shrunk the solution for orthogonal rows.
         short = short.mul_(1.0 + _RIDGE).round_()
-        sent = short * (2.0 * projected - gram @ short + _RIDGE * short)
+        sent = short * (
+            2.0 * projected - multiply_batches(gram, short) + _RIDGE * short
+        )
         energies = self.energies[:, 0] / step**2
         errors = energies - sent.sum(dim=(1, 2)).numpy(force=True)
         least = max(_MIN_KNOWN_ERROR, _NOISE * self._long * torch.finfo(x.dtype).eps)

@@ -78,7 +78,9 @@ def pytest_collection() -> Iterator[None]:
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest deselects slow tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> None:
     """Mark all but one in `SAMPLED` cases of ``sampled`` tests as slow, and sort.
 
     Tests marked as in ``slow(minutes=5)`` or ``ci(minutes=2)`` run first, so that no
@@ -86,9 +88,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     so share fixtures. In tests marked ``gpu``, another package's warning is no error.
     """
     cases: Counter[tuple[pytest.Item | None, str]] = Counter()
+    ignored = [x for x in config.getini("filterwarnings") if x.startswith("ignore")]
     for item in items:
         if item.get_closest_marker("gpu"):
-            item.add_marker(pytest.mark.filterwarnings(*GPU_WARNINGS))
+            item.add_marker(pytest.mark.filterwarnings(*GPU_WARNINGS, *ignored))
         if item.get_closest_marker("sampled"):
             if cases[item.parent, item.originalname] % SAMPLED:
                 item.add_marker(pytest.mark.slow)

@@ -42,7 +42,7 @@ def test_deprecated():
     warn_deprecated("old", "new")
 
 def test_unused_rule():
-    CompressedMean({"w": torch.zeros(3)}, "missing: f16(); *: f16()", rank=0)
+    CompressedMean({"w": torch.zeros(3)}, "missing*: f16(); *: f16()", rank=0)
 """
 
 
@@ -52,7 +52,7 @@ def test_the_report_lists_other_packages_warnings(tmp_path, monkeypatch):
     options = "-c", "pyproject.toml", "-p", "tests.conftest"
     monkeypatch.setattr(gpu, "TESTS", (*options, str(tests)))
     monkeypatch.setattr(gpu, "check_devices", str)
-    monkeypatch.setattr(gpu, "time_uplink", str)
+    monkeypatch.setattr(gpu, "time_uplink", lambda: "")
     monkeypatch.setattr(gpu, "train_on_ray", {}.popitem)
     assert gpu.main(["--out", str(report)]) == 1
     text = report.read_text()

@@ -26,7 +26,7 @@ from fl_lowrank.runtime.default_device import device_of_app
 from fl_lowrank.types import Importance, State
 
 from .model_delta import TrainingResult
-from .own_records import hide_own_records
+from .storage.default import hide_own_records
 
 #: The user's function: takes parameters, request and context; returns gradients by
 #: name.

@@ -20,11 +20,11 @@ from fl_lowrank.runtime.simulated_state import get_run_cache
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.requests import CONTENTS_KEY, INITIAL_KEY
 
-from .own_records import hide_own_records
 from .run_log import log_once
 from .settings import AnyModel as AnyModel  # release 0.13 defined it here
 from .settings import InitialSetting, copy_to_record
 from .settings import KerasModel as KerasModel  # likewise
+from .storage.default import hide_own_records
 
 _FAILED = (
     "CompressionMod: the function of initial_arrays has raised {!r}, so this client "

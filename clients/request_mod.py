@@ -34,9 +34,9 @@ from fl_lowrank.wire.keys import REFUSAL_KEY, REQUEST_KEY
 
 from . import overrides, pipeline
 from .legacy_parameters import LEGACY_PARAMETERS
-from .own_records import hide_own_records, show_own_records
 from .run_log import log_once, mark_logged
 from .storage import Home, client_key, home_of
+from .storage.default import hide_own_records, show_own_records
 
 #: Whether an outer mod is serving a request.
 _is_serving = ContextVar("_is_serving", default=False)

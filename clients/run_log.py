@@ -9,7 +9,7 @@ from flwr.app import ConfigRecord, Context
 
 from fl_lowrank.flower.internals import is_deployed, log
 
-from .own_records import show_own_records
+from .storage.default import show_own_records
 
 #: Key of a record in a deployed client's Context. It maps each message that is
 #: logged once per run to the last run that logged it.

@@ -1,4 +1,4 @@
-"""`ContextHome`, and the automatic choice of a storage backend."""
+"""Our records in Flower's Context, and the automatic choice of a storage backend."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from io import BytesIO
-from typing import Literal
+from typing import Any, Literal
 
-from flwr.app import Array, ArrayRecord, ConfigRecord, Context
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, RecordDict
 
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.flower.internals import is_deployed
@@ -38,6 +39,8 @@ _KEYS: dict[StateKind, str] = {
     "own-moments": "fl-lowrank-own-moments",
     "omitted-bits": "fl-lowrank-omitted-bits",
 }
+#: The state from which the mods' records are hidden at present, and those records.
+_hidden = ContextVar[tuple[RecordDict | None, dict[str, Any]]]("_hidden")
 _STYPE = "fl-lowrank-memory/1"
 
 
@@ -210,3 +213,43 @@ def load_from_context(
         if with_body
         else head.client_state
     )
+
+
+@contextmanager
+def hide_own_records(context: Context) -> Iterator[None]:
+    """Take the mods' records out of a client's state, while code of the app runs.
+
+    Apps take an empty state for their first call, as they may with plain Flower.
+    """
+    if not isinstance(context, Context):  # as in a unit test
+        yield
+        return
+    records = _pop_own_records(context.state)
+    token = _hidden.set((context.state, records))
+    try:
+        yield
+    finally:
+        _hidden.reset(token)
+        context.state.update(records)
+
+
+@contextmanager
+def show_own_records(context: Context) -> Iterator[None]:
+    """Put hidden records back for a while, since one of our mods may call another."""
+    state, records = _hidden.get((None, {}))
+    if state is None or state is not getattr(context, "state", None):
+        yield
+        return
+    state.update(records)
+    records.clear()
+    token = _hidden.set((None, {}))
+    try:
+        yield
+    finally:
+        _hidden.reset(token)
+        records.update(_pop_own_records(state))
+
+
+def _pop_own_records(state: RecordDict) -> dict[str, Any]:
+    keys = [key for key in state if key.startswith(STATE_KEY)]
+    return {key: state.pop(key) for key in keys}

@@ -8,8 +8,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod, ConsensusMod
-from fl_lowrank.clients.own_records import hide_own_records
 from fl_lowrank.clients.run_log import mark_logged
+from fl_lowrank.clients.storage.default import hide_own_records
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import logged, record_of

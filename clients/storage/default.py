@@ -221,7 +221,7 @@ def hide_own_records(context: Context) -> Iterator[None]:
 
     Apps take an empty state for their first call, as they may with plain Flower.
     """
-    if not isinstance(context, Context):  # as in a unit test
+    if not isinstance(getattr(context, "state", None), RecordDict):  # in a unit test
         yield
         return
     records = _pop_own_records(context.state)
@@ -240,14 +240,14 @@ def show_own_records(context: Context) -> Iterator[None]:
     if state is None or state is not getattr(context, "state", None):
         yield
         return
-    state.update(records)
+    context.state.update(records)
     records.clear()
     token = _hidden.set((None, {}))
     try:
         yield
     finally:
         _hidden.reset(token)
-        records.update(_pop_own_records(state))
+        records.update(_pop_own_records(context.state))
 
 
 def _pop_own_records(state: RecordDict) -> dict[str, Any]:

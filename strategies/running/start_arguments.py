@@ -30,7 +30,8 @@ class StartArguments:
     ) -> None:
         parameters = signature(start).parameters
         declared = {name: kwargs[name] for name in parameters if name in kwargs}
-        self.values: dict[Key, Any] = {**dict(enumerate(args)), **declared, **kwargs}
+        self.values: dict[Key, Any] = dict(enumerate(args))
+        self.values.update((declared | dict(kwargs)).items())
         positional = [x.name for x in parameters.values() if x.kind in _POSITIONAL]
         self._keys: dict[str, Key] = {name: name for name in (*parameters, *kwargs)}
         self._keys.update(zip(positional, range(len(args)), strict=False))

@@ -111,9 +111,8 @@ def _supports_locks(folder: Path) -> bool:
 
 def _read_claim(path: Path) -> dict[str, Any]:
     """Return the settings of a claim's runs by name; nothing if the file is gone."""
-    for _ in range(
-        2
-    ):  # over NFS, a file that is replaced goes stale like a deleted one
+    # Over NFS, a file that is replaced goes stale like a deleted one.
+    for _ in range(2):
         try:
             return RunFolder(path.parent).read(path.name) or {}
         except OSError as error:

@@ -74,6 +74,12 @@ def make_absolute(source: str) -> str:
     return os.path.abspath(path) + (f":{name}" if name else "")
 
 
+def strip_folders(source: str) -> str:
+    """Remove the folders of the path in a source; a column's name may have slashes."""
+    location, name = split_source(source)
+    return os.path.basename(location) + (f":{name}" if name else "")
+
+
 def split_source(source: str) -> tuple[str, str]:
     """Return the file or module, and the name in it; a path may contain colons."""
     if table := _TABLE.fullmatch(source):

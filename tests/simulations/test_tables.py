@@ -324,6 +324,7 @@ def test_a_source_is_split_at_the_right_colon(source, parts):
 def test_a_windows_path_keeps_its_column(monkeypatch):
     monkeypatch.setattr(sources, "os", SimpleNamespace(path=ntpath))
     assert sources.make_absolute("C:/a/../t.csv:mg/dl") == r"C:\t.csv:mg/dl"
+    assert sources.strip_folders(r"C:\a\t.csv:mg/dl") == "t.csv:mg/dl"
 
 
 def test_a_module_called_csv_is_no_table():

@@ -37,6 +37,9 @@ hypothesis.settings.load_profile("fixed")
 
 #: A prime, so that the sampled cases vary in each of several parameters.
 SAMPLED = 7
+#: The default selection, as in pyproject.toml.
+QUICK_TIER = "not ci and not slow and not gpu"
+MODULE_OF_OTHER_TIER = re.compile(r"^pytestmark = \[?pytest\.mark\.(ci|slow)\b", re.M)
 #: On a GPU, PyTorch and its compilers warn of things that we cannot foresee. Such a
 #: warning may name a line of ours, so our own warnings are told by their text.
 GPU_WARNINGS = (
@@ -57,10 +60,18 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.pop("HIP_VISIBLE_DEVICES", None)  # which would take precedence
 
 
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Skip helper modules in the search for doctests, which only the package has."""
-    is_helper = collection_path.is_file() and not collection_path.match("test_*.py")
-    return is_helper or None
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Skip the modules that have no selected test, since collecting them takes seconds.
+
+    Helper modules have no doctests, and the quick tier needs no module of other tiers.
+    """
+    if not collection_path.is_file():
+        return None
+    if not collection_path.match("test_*.py"):
+        return True
+    if config.getoption("markexpr") != QUICK_TIER:
+        return None
+    return bool(MODULE_OF_OTHER_TIER.search(collection_path.read_text("utf-8"))) or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -75,6 +86,24 @@ def pytest_collection() -> Iterator[None]:
         atexit.register(gc.unfreeze)  # or libraries would report objects as leaked
         gc.set_threshold(20_000)
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Iterator[None]:
+    """Mark the cases of a test as ``ci``, except those that ``quick_cases`` names."""
+    cases = yield
+    if isinstance(cases, list) and (mark := cases[0].get_closest_marker("quick_cases")):
+        ids = [case.callspec.id for case in cases]
+        if unknown := set(mark.args).difference(ids):
+            pytest.fail(
+                f"{cases[0].originalname}: expected quick_cases to name some of {ids}, "
+                f"found {sorted(unknown)}; update the mark.",
+                pytrace=False,
+            )
+        for case in cases:
+            if case.callspec.id not in mark.args:
+                case.add_marker(pytest.mark.ci)
+    return cases
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest deselects slow tests

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
+from tests.support.sources import ROOT, parse
+
 LIBRARIES = ("fl_lowrank", "clients", "strategies", "compare")
 FILES = [p for name in LIBRARIES for p in sorted((ROOT / name).rglob("*.py"))]
 #: The exports of `compressors` are computed, and checked by its own tests.
@@ -58,7 +59,7 @@ def sort_key(name: str) -> tuple[int, str]:
 
 def export_faults(file: str, source: str, needed: bool) -> list[str]:
     """Return one line for each name that is missing, undefined or out of order."""
-    tree = ast.parse(source)
+    tree = parse(source)
     names, found = exported_names(tree), defined_names(tree)
     if names is None:
         return [f"{file}: no __all__, but {min(found)}"] if needed and found else []
@@ -76,7 +77,7 @@ def export_faults(file: str, source: str, needed: bool) -> list[str]:
 
 def docstring_faults(file: str, source: str) -> list[str]:
     """Return one line for each public module, class or function without docstring."""
-    tree = ast.parse(source)
+    tree = parse(source)
     faults = [] if ast.get_docstring(tree) else [f"{file}: the module has no docstring"]
 
     def visit(body: list[ast.stmt], prefix: str) -> None:

@@ -12,7 +12,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -34,8 +33,8 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
 from tests.support.missing_names import expect_one_warning, renamed_in_source
 from tests.support.small_runs import logged, quadratic_app, train
+from tests.support.sources import ROOT, list_nodes
 
-ROOT = Path(__file__).parents[1]
 INTERNALS = "fl_lowrank/flower/internals.py"
 FOLDERS = (
     *("fl_lowrank", "clients", "strategies", "compare", "simulations"),
@@ -91,7 +90,7 @@ NAMES = [n for n in PRIVATE_NAMES if n != "TaskIdentity" or not is_older_than((1
 
 def imported(source: str) -> Iterator[tuple[str, str, int]]:
     """Yield module, name and line number of each import from Flower."""
-    for node in ast.walk(ast.parse(source)) if "flwr" in source else ():
+    for node in list_nodes(source) if "flwr" in source else ():
         if isinstance(node, ast.Import):
             found = [(alias.name, "", node.lineno) for alias in node.names]
         elif isinstance(node, ast.ImportFrom) and not node.level:
@@ -207,8 +206,8 @@ def test_without_the_list_of_mods() -> None:
     app = quadratic_app()
     del app._mods  # the registered functions are already wrapped
     with expect_one_warning("_mods"):
-        found = train(Compressed(FedAvg(), seed=0), app)
-    assert found.arrays == train(Compressed(FedAvg(), seed=0)).arrays
+        found = train(Compressed(FedAvg(), seed=0), app, num_nodes=2)
+    assert found.arrays == train(Compressed(FedAvg(), seed=0), num_nodes=2).arrays
 
 
 def test_without_the_app_programs(monkeypatch: pytest.MonkeyPatch) -> None:

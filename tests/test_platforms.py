@@ -16,7 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
-from tests.support.sources import ROOT, sources
+from tests.support.sources import ROOT, parse, sources
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 #: Modules and names of the standard library that Windows lacks.
@@ -127,7 +127,7 @@ def find_posix_names(source: str) -> set[str]:
     words = set(re.findall(r"\w+", source))
     if not any(words.issuperset(name.split(".")) for name in POSIX_ONLY):
         return set()  # without parsing, which is slow
-    return POSIX_ONLY.intersection(list_names_needed_at_import(ast.parse(source)))
+    return POSIX_ONLY.intersection(list_names_needed_at_import(parse(source)))
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,16 @@ from sklearn import datasets
 from tests.support.examples import FOLDER, run
 
 
-def learn(num_rounds: int, patch: pytest.MonkeyPatch) -> tuple[float, float]:
+def learn(
+    num_rounds: int, num_clients: int, patch: pytest.MonkeyPatch
+) -> tuple[float, float]:
     """Return the final accuracy, and the last round's sent over dense uplink bytes."""
     project = tomllib.loads((FOLDER / "quickstart" / "pyproject.toml").read_text())
     config = project["tool"]["flwr"]["app"]["config"] | {"num-rounds": num_rounds}
     # Reloading the dataset for every message would take half of the time.
     patch.setattr(datasets, "load_digits", functools.cache(datasets.load_digits))
     torch.manual_seed(0)
-    strategy, result = run("quickstart", 10, config, patch)
+    strategy, result = run("quickstart", num_clients, config, patch)
     last = result.evaluate_metrics_clientapp[num_rounds]
     sent = strategy.ledger.round(num_rounds)
     print(last, strategy.ledger.summary())
@@ -29,7 +31,7 @@ def learn(num_rounds: int, patch: pytest.MonkeyPatch) -> tuple[float, float]:
 def test_quickstart_trains_with_compressed_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    accuracy, share = learn(2, monkeypatch)  # a single round would be lossless
+    accuracy, share = learn(2, 3, monkeypatch)  # one round would be lossless
     assert accuracy > 0.1  # chance level
     assert share < 0.1
 
@@ -38,6 +40,6 @@ def test_quickstart_trains_with_compressed_updates(
 def test_quickstart_reaches_its_accuracy_and_compression(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    accuracy, share = learn(7, monkeypatch)
+    accuracy, share = learn(7, 10, monkeypatch)
     assert accuracy > 0.85
     assert share < 1 / 30

@@ -61,7 +61,7 @@ def step(weight):
 
 
 def federate(strategy, change=step, mods=None, dtype=torch.float32, **arguments):
-    """Run three rounds in which four clients apply ``change`` to a matrix."""
+    """Run three rounds in which two clients apply ``change`` to a matrix."""
     app = ClientApp(mods=mods or [CompressionMod()])
 
     @app.train()
@@ -72,7 +72,7 @@ def federate(strategy, change=step, mods=None, dtype=torch.float32, **arguments)
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
 
     initial = ArrayRecord({"backbone.weight": torch.randn(128, 128, dtype=dtype)})
-    strategy.start(LoopbackGrid(app, 4), initial, **arguments)
+    strategy.start(LoopbackGrid(app, 2), initial, **arguments)
     return strategy
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ast
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.support.sources import ROOT, list_nodes
+
 #: The rows of a table whose first column has the heading "Message".
 _TABLE = re.compile(r"^\| Message \|.*\n\|---.*\n((?:\|.*\n)+)", re.MULTILINE)
 
@@ -26,7 +26,7 @@ def source_strings() -> str:
     strings = []
     for package in ("fl_lowrank", "clients", "strategies"):
         for path in (ROOT / package).rglob("*.py"):
-            nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+            nodes = list_nodes(path.read_text(encoding="utf-8"))
             docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
             strings += [
                 node.value

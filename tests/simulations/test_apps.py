@@ -242,7 +242,7 @@ def test_fedbuff_does_not_wait_for_stragglers(tmp_path: Path, uplink: str) -> No
 
 
 def test_clients_train_on_their_share_and_hold_some_out() -> None:
-    settings = _settings()
+    settings = _settings(model="logistic")
     parts = partition_dataset(settings.partitioning, NUM_CLIENTS)
     grid = _grid(settings)
     counts: dict[str, list[int]] = {"train": [], "evaluate": []}

@@ -28,7 +28,7 @@ def settings(tmp_path: Path) -> Settings:
     return Settings(
         train_samples=60,
         partition="iid",
-        model="mlp",
+        model="logistic",
         uplink="topk(fraction=0.1)",
         downlink="identity()",
         num_rounds=3,

@@ -206,6 +206,7 @@ def test_surplus_outputs_are_reported(tmp_path):
     assert "99 outputs, but the data have only 10 classes" in line
 
 
+@pytest.mark.usefixtures("figures")
 def test_a_resume_reports_other_data(tmp_path, capsys):
     path, out = str(tmp_path / "a.npz"), tmp_path / "run"
 

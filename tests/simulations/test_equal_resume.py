@@ -20,9 +20,9 @@ from simulations.storage import client_state
 from simulations.storage.results import RunFolder, read_configs
 from tests.support import simulation_runs
 
-SMALL = "--engine loopback --train-samples 120 --local-steps 2 --num-clients 4"
-SAMPLED = f"{SMALL} --set model=mlp --fraction-train 0.5 --num-rounds 5"
-TINY = f"{SMALL} --model logistic --num-rounds 2 --name a"
+SMALL = "--engine loopback --train-samples 120 --local-steps 2"
+SAMPLED = f"{SMALL} --set model=mlp --num-clients 4 --fraction-train 0.5 --num-rounds 5"
+TINY = f"{SMALL} --model logistic --num-clients 2 --num-rounds 2 --name a"
 RESUME = "--name a --resume"
 ROOT = Path("runs/a")
 FAMILIES = EXPERIMENTS["families"].settings
@@ -100,8 +100,16 @@ def test_a_stop_between_rounds_changes_no_bit(flags, simulate):
     assert_equal_runs("runs/whole", "my runs/a")
 
 
-def test_an_extension_after_months_has_the_same_evaluations(simulate):
-    flags = f"{SAMPLED} --evaluate-every 3"
+@pytest.mark.parametrize(
+    "flags",
+    [
+        f"{SMALL} --model logistic --num-clients 2 --num-rounds 5 --uplink none",
+        pytest.param(SAMPLED, marks=pytest.mark.ci),
+    ],
+    ids=["plain", "compressed"],
+)
+def test_an_extension_after_months_has_the_same_evaluations(flags, simulate):
+    flags = f"{flags} --evaluate-every 3"
     simulate(f"{flags} --name whole")
     simulate(f"{flags} --name a --num-rounds 2")
     for path in ROOT.rglob("*"):
@@ -113,13 +121,13 @@ def test_an_extension_after_months_has_the_same_evaluations(simulate):
 def test_a_large_state_is_deleted_and_the_report_notes_its_loss(simulate, monkeypatch):
     monkeypatch.setattr(client_state, "MAX_KEPT_BYTES", 1000)
     with interrupt_before(2):
-        assert "about 52.0 kB. Over 1.00 kB, it is deleted" in simulate(TINY, 130)
+        assert "about 26.0 kB. Over 1.00 kB, it is deleted" in simulate(TINY, 130)
     assert "Deleted the clients' state" in simulate(RESUME)
     assert not (ROOT / "client-state").exists()
     assert "lost their state" not in read_notes()
     simulate(f"{RESUME} --num-rounds 3")
     assert (
-        "4 of the clients had lost their state at the resume in round 3" in read_notes()
+        "2 of the clients had lost their state at the resume in round 3" in read_notes()
     )
 
 
@@ -134,7 +142,7 @@ def test_the_users_state_folder_is_never_deleted(simulate, monkeypatch, tmp_path
     monkeypatch.setattr(client_state, "MAX_KEPT_BYTES", 0)
     monkeypatch.setenv("FL_LOWRANK_MEMORY_DIR", str(tmp_path / "own"))
     assert "client-state" not in simulate(TINY)
-    assert len(list(tmp_path.glob("own/*.memory"))) == 4
+    assert len(list(tmp_path.glob("own/*.memory"))) == 2
 
 
 def test_a_comparison_grows_by_rows_seeds_and_rounds(simulate):
@@ -171,7 +179,8 @@ def test_a_resume_finds_relative_paths_from_another_folder(simulate, monkeypatch
         "    width = int(Path('width.txt').read_text())\n"
         "    return nn.Sequential(nn.Flatten(), nn.Linear(width, 10))"
     )
-    simulate(f"{SMALL} {RESUME} --model relative_model.py:build --num-rounds 1")
+    flags = f"{SMALL} {RESUME} --model relative_model.py:build --num-clients 2"
+    simulate(f"{flags} --num-rounds 1")
     monkeypatch.chdir("runs")
     assert "round 2 of 2" in simulate(f"{RESUME} --out . --num-rounds 2")
 
@@ -186,7 +195,7 @@ def test_an_older_run_keeps_the_rates_of_sgd(simulate):
 
 def test_the_older_pathological_partition_is_never_mixed_in_silence(simulate):
     flags = f"{TINY} --partition pathological --uplink none --resume"
-    flags = flags.replace("--train-samples 120", "")
+    flags = flags.replace("--train-samples 120", "").replace("clients 2", "clients 4")
     simulate(flags)
     backdate()
     assert "Warning: this run began before" in simulate(f"{flags} --num-rounds 3")

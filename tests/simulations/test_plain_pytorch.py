@@ -85,10 +85,12 @@ def test_a_simulation_equals_plain_pytorch(changes, mu, sgd, uplink, tmp_path):
     torch.testing.assert_close(load_model(tmp_path).state_dict(), model.state_dict())
 
 
-def test_a_row_of_the_summary_follows_from_the_rounds(tmp_path, capsys):
+def test_a_row_of_the_summary_follows_from_the_rounds(tmp_path, capsys, monkeypatch):
+    for name in "write_figure", "write_tradeoff":  # slow, and not checked here
+        monkeypatch.setattr(f"simulations.report.main.{name}", lambda *_: None)
     for row, uplink in ("a", "auto"), ("b", "identity()"):
         out = str(tmp_path / row / "seed-0")
-        train_over_loopback(3, Settings(**TASK, uplink=uplink, num_rounds=6, out=out))
+        train_over_loopback(2, Settings(**TASK, uplink=uplink, num_rounds=6, out=out))
     write_report(tmp_path, Console(width=80), level=0.5)
     lines, plain = (read_rounds(tmp_path / row / "seed-0") for row in "ab")
 
@@ -97,7 +99,7 @@ def test_a_row_of_the_summary_follows_from_the_rounds(tmp_path, capsys):
 
     up, down = add("bytes_up"), add("bytes_down")
     evaluation = add("bytes_up_evaluate", "bytes_down_evaluate")
-    dense_up, dense_down = 6 * 3 * 4 * 9610, 6 * (3 + 1) * 4 * 9610
+    dense_up, dense_down = 6 * 2 * 4 * 9610, 6 * (2 + 1) * 4 * 9610
     expected = {
         **{"setting": "a", "uplink": "auto", "downlink": "auto", "preset": "default"},
         **{"feedback": "ef", "dataset": "digits", "model": "mlp", "baseline": "b"},

@@ -25,7 +25,7 @@ NUM_CLIENTS = 3
 TASK = {"model": "logistic", "train_samples": 120}
 BASES = {
     "federated": Settings(
-        **TASK, num_rounds=2, local_epochs=1, uplink="none", fraction_evaluate=0.0
+        **TASK, num_rounds=1, local_epochs=1, uplink="none", fraction_evaluate=0.0
     ),
     "decentralised": DecentralisedSettings(**TASK, epochs=2, batch_size=8),
 }
@@ -42,12 +42,15 @@ PARTITIONS = (
 STRATEGIES = "fedavg", "fedavgm", "diloco", "fedadam", "fedbuff"
 MOMENTS = "reset", "local", "float32", "periodic", "compressed"
 TOPK = "topk(fraction=0.1)"
-COMPRESSED = {"uplink": TOPK, "downlink": "identity()"}
-DEFAULT_CODECS = {"model": "mlp", "uplink": "auto"}
+TWO_ROUNDS = {"num_rounds": 2}
+COMPRESSED = TWO_ROUNDS | {"uplink": TOPK, "downlink": "identity()"}
+DEFAULT_CODECS = TWO_ROUNDS | {"model": "mlp", "uplink": "auto"}
 SAMPLED_EF21 = COMPRESSED | {"feedback": "ef21", "fraction_train": 0.5, "num_rounds": 4}
 ADAMW = {"optimizer": "adamw", "uplink": "identity()", "num_rounds": 4}
 CLOCK = {"client_speed": 10.0}
-FEDBUFF = CLOCK | {"strategy": "fedbuff", "concurrency": 3, "buffer_size": 2}
+FEDBUFF = (
+    TWO_ROUNDS | CLOCK | {"strategy": "fedbuff", "concurrency": 3, "buffer_size": 2}
+)
 BATCH_NORM = {"model": "digits-cnn-bn", "topology": "complete:2", "max_steps": 2}
 GOSSIP = {"method": "gossip"}
 
@@ -64,7 +67,6 @@ _COMMON_EFFECTS = [
     ("weight_decay", (0.0, 0.1), "loss", {}),
     ("augment", ("none", "crop", "crop-flip"), "loss", {}),
     ("precision", ("float32", "bfloat16"), "loss", {"lr": 5.0}),
-    ("evaluate_every", (1, 2), "loss", {}),
     ("seed", (0, 1), "loss", {}),
 ]
 EFFECTS = {
@@ -85,13 +87,15 @@ EFFECTS = {
         ("local_epochs", (1, 2), "loss", {}),
         ("local_steps", (0, 1, 2), "loss", {}),
         ("optimizer", ("sgd", "adamw"), "loss", {}),
+        ("moments", ("reset", "local"), "loss", ADAMW | TWO_ROUNDS),
         ("moments", MOMENTS, "loss", ADAMW),
-        ("lr_end_factor", (1.0, 0.1), "loss", {}),
+        ("lr_end_factor", (1.0, 0.1), "loss", TWO_ROUNDS),
         ("lr_end_factor", (1.0, 0.1), "loss", FEDBUFF | {"num_rounds": 4}),
-        ("lr", (0.1, 0.05), "loss", {"num_rounds": 1}),
+        ("lr", (0.1, 0.05), "loss", TWO_ROUNDS),
         # Server
         ("seed", (0, 1), "loss", {"lr": 1e-12}),  # only the initial model matters
         ("num_rounds", (2, 1), "round", {}),
+        ("evaluate_every", (1, 2), "loss", TWO_ROUNDS),
         ("fraction_train", (1.0, 0.5), "num_replies", {}),
         ("fraction_evaluate", (0.0, 0.5, 1.0), "bytes_down_evaluate", {}),
         ("strategy", STRATEGIES, "loss", FEDBUFF),
@@ -127,6 +131,7 @@ EFFECTS = {
         # Training
         ("seed", (0, 1), "loss", {"lr": 0.0}),  # only the initial model matters
         ("epochs", (2, 1), "step", {}),
+        ("evaluate_every", (1, 2), "loss", {}),
         ("max_steps", (0, 1, 2), "step", {}),
         ("train_periods", ("", "1,2"), "loss", {}),
         ("lr_scaling", ("none", "linear"), "loss", {}),
@@ -178,10 +183,18 @@ def differs(first: object, second: object) -> bool:
     return first != pytest.approx(second, rel=1e-5)
 
 
+def list_marked_cases():
+    """Yield the first row of each setting as a quick test, and the others for CI."""
+    seen = set()
+    for case in CASES:
+        kind, name, _, result, _ = case
+        marks = [pytest.mark.ci] if (kind, name) in seen else []
+        seen.add((kind, name))
+        yield pytest.param(*case, marks=marks, id=f"{kind}-{name}-{result}")
+
+
 @pytest.mark.parametrize(
-    ("kind", "name", "values", "result", "others"),
-    CASES,
-    ids=[f"{kind}-{name}-{result}" for kind, name, _, result, _ in CASES],
+    ("kind", "name", "values", "result", "others"), list(list_marked_cases())
 )
 def test_a_setting_has_its_effect(
     kind: str, name: str, values: tuple[Any, ...], result: str, others: dict[str, Any]
@@ -222,7 +235,7 @@ def test_the_seed_reaches_each_random_choice(
     changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The partition and the initial model are fixed, since they would hide the rest."""
-    base = replace(BASES["federated"], **OWN_TASK, batch_size=120)
+    base = replace(BASES["federated"], **OWN_TASK, **TWO_ROUNDS, batch_size=120)
     monkeypatch.setattr(Settings, "partitioning", base.partitioning)
     first, second = (
         simulate.__wrapped__(replace(base, **changes, seed=seed))["loss"]

@@ -90,7 +90,8 @@ def test_a_site_builds_the_initial_model_from_the_servers_spec(tmp_path):
     site, sizes = write_file(tmp_path / "a", [1], width=64), {}
     for how in "sent", "seed":
         task = {"dataset": server, "model": "mlp", "out": str(tmp_path / how)}
-        run_sites(create_settings(tmp_path, initial_model=how, **task), site)
+        settings = create_settings(tmp_path, initial_model=how, num_rounds=2, **task)
+        run_sites(settings, site)
         sizes[how] = RunFolder(tmp_path / how).read_rounds()[1]["bytes_down"]
     assert sizes["seed"] < sizes["sent"] / 4
 

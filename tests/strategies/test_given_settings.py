@@ -111,5 +111,5 @@ def test_personal_arrays_without_an_uplink_give_a_warning(front_end):
 def test_a_timeout_that_equals_the_default_is_a_limit(settings, keeps_waiting):
     strategy = pickle.loads(pickle.dumps(Compressed(FedAvg(), **settings)))
     strategy.seed = 0
-    train(strategy, num_rounds=1)
+    train(strategy, num_rounds=1, num_nodes=2)
     assert strategy._current_run.outlasts_missing_nodes() == keeps_waiting

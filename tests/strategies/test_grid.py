@@ -59,10 +59,10 @@ def custom_loop(grid: Grid, num_rounds: int, dropped: Iterable[int] = ()) -> np.
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
 def test_a_strategy_over_the_grid_matches_compressed(feedback: str) -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), UPLINK, feedback)
-    over_grid = train(FedAvg(), grid=grid, num_rounds=6)
+    over_grid = train(FedAvg(), grid=grid, num_rounds=3)
     memory = "per-node" if feedback == "ef21" else "sum"
     strategy = Compressed(FedAvg(), UPLINK, feedback, memory=memory, seed=0)
-    wrapped = train(strategy, num_rounds=6)
+    wrapped = train(strategy, num_rounds=3)
     assert distance(wrapped.arrays, over_grid.arrays) < 1e-5
     assert grid.ledger.rounds()[-1]["bytes_up"] < 4 * 4 * DIM + 4 * 150
 

@@ -13,10 +13,21 @@ _LOCATION = re.compile(r"(fl_lowrank)?(\.\w+)+(:\w*)?")
 
 
 @cache
+def parse(source: str) -> ast.Module:
+    """Return a source's syntax tree, which several tests read and none may change."""
+    return ast.parse(source)
+
+
+@cache
+def list_nodes(source: str) -> list[ast.AST]:
+    return list(ast.walk(parse(source)))
+
+
+@cache
 def imports(source: str) -> list[tuple[int, str, int]]:
     """Return the relative level, dotted name and line number of each import."""
     found = []
-    for node in ast.walk(ast.parse(source)):
+    for node in list_nodes(source):
         if isinstance(node, ast.Import):
             found += [(0, alias.name, node.lineno) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
@@ -52,9 +63,9 @@ def list_dependencies(module: str, *, with_lazy: bool) -> set[str]:
     modules = list_library_modules()
     path = modules[module]
     package = module if path.stem == "__init__" else module.rpartition(".")[0]
-    tree = ast.parse(path.read_text("utf-8"))
+    text = path.read_text("utf-8")
     names = []
-    for node in ast.walk(tree) if with_lazy else tree.body:
+    for node in list_nodes(text) if with_lazy else parse(text).body:
         if isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):

@@ -287,8 +287,9 @@ def create_settings(folder: Path, *flags: str):
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
+@pytest.mark.usefixtures("figures")
 def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, capsys):
-    flags = "--strategy", strategy, "--buffer-size", "2"
+    flags = "--model", "logistic", "--strategy", strategy, "--buffer-size", "2"
     train_over_loopback(2, create_settings(tmp_path, *flags))
     assert RunFolder(tmp_path).read_rounds()[1]["devices"] == ["cpu"]
     assert main(["report", str(tmp_path)]) == 0

@@ -253,9 +253,13 @@ def test_a_strategy_may_keep_updates_for_a_later_round(settings) -> None:
     def add_one(arrays: Arrays, partition: int) -> Arrays:
         return {"w": arrays["w"] + 1}
 
-    strategy = Compressed(Buffered(), seed=0, **settings)
+    strategy = Compressed(Buffered(fraction_evaluate=0.0), seed=0, **settings)
     found = train(
-        strategy, app_of(add_one), num_rounds=8, arrays=record_of(w=np.zeros(50))
+        strategy,
+        app_of(add_one),
+        num_rounds=8,
+        num_nodes=2,
+        arrays=record_of(w=np.zeros(50)),
     )
     np.testing.assert_allclose(found.arrays["w"].numpy(), 8.0)
 
@@ -389,6 +393,7 @@ def test_each_round_may_train_other_arrays(settings) -> None:
         lambda mods: app_of(lambda a, _: {n: x + 1 for n, x in a.items()}, mods),
         settings,
         num_rounds=12,
+        num_nodes=2,
         arrays=record_of(**{name: np.zeros(300, np.float32) for name in names}),
     )
     assert [float(a.numpy().mean()) for a in compressed.values()] == [12, 3, 3, 3, 3]

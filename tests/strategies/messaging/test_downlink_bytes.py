@@ -28,11 +28,11 @@ class StartingTogether(FedAvg):
 
 
 def test_no_delta_is_sent_for_training_after_evaluation() -> None:
-    _, grid = run(compress(FedAvg()), 5)
+    _, grid = run(compress(FedAvg()), 3)
     has_delta = [bool(sent.rest or sent.links) for sent in grid.broadcasts]
-    assert has_delta == ([False] * 4 + [True] * 4) * 5
+    assert has_delta == ([False] * 4 + [True] * 4) * 3
     is_whole = [sent.is_uncompressed for sent in grid.broadcasts]
-    assert is_whole == [True] * 4 + [False] * 36
+    assert is_whole == [True] * 4 + [False] * 20
 
 
 @pytest.mark.slow

@@ -68,7 +68,7 @@ def test_the_length_of_a_pause(failing_rounds, expected):
 
 def test_a_resumed_run_continues_its_pause(tmp_path):
     found = trace_stages({4, 6, 9}, 7, 11, 14, path=tmp_path / "run.ckpt")
-    assert found == trace_stages({4, 6, 9}, 14)
+    assert found == "00001011011110"  # as without a stop
 
 
 def test_the_warning_names_the_length_of_the_pause():

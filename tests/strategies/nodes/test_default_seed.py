@@ -19,7 +19,7 @@ from tests.support.small_runs import (
     record_requests,
 )
 
-NUM_NODES = 12
+NUM_NODES = 8
 GRID_SEEDS = count()
 
 

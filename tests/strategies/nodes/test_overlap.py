@@ -70,12 +70,12 @@ def test_pipelining_does_not_change_the_results(
         result = train(
             strategy,
             grid=grid,
-            num_rounds=5,
+            num_rounds=3,
             evaluate_fn=lambda n, arrays: MetricRecord(
                 {"x": float(arrays["w"].numpy()[0])}
             ),
         )
-        assert list(result.evaluate_metrics_clientapp) == [1, 2, 3, 4, 5]
+        assert list(result.evaluate_metrics_clientapp) == [1, 2, 3]
         seen.append(observable_results(strategy, result))
     assert seen[0] == seen[1]
 

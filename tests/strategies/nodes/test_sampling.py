@@ -87,7 +87,7 @@ def test_each_round_samples_the_requested_fraction() -> None:
 def test_global_random_state_is_unchanged() -> None:
     random.seed(42)
     before = random.getstate()
-    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
+    grid = LoopbackGrid(quadratic_app(), 4)
     Compressed(FedAvg(fraction_train=0.5), UPLINK, seed=0).start(grid, initial_arrays())
     assert random.getstate() == before
 
@@ -196,9 +196,9 @@ def test_strategy_may_use_a_custom_message_type() -> None:
     for seed in (0, 1):
         strategy = Compressed(NamedActionFedAvg(**options), UPLINK, seed=0)
         grid = LoopbackGrid(named_action_app([CompressionMod()]), NUM_NODES, seed=seed)
-        models.add(strategy.start(grid, initial_arrays()).arrays["w"].data)
+        models.add(strategy.start(grid, initial_arrays(), 2).arrays["w"].data)
         samples.append(sampled(strategy))
-        assert [r["num_replies"] for r in strategy.ledger.rounds()] == [6] * 3
+        assert [r["num_replies"] for r in strategy.ledger.rounds()] == [6] * 2
     assert len(models) == 1
     assert samples[0] == samples[1]
 

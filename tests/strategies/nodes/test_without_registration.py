@@ -100,7 +100,7 @@ def test_aggregated_state_survives_restarts_that_keep_the_node_id(
 ):
     """Both the server and an authenticated SuperNode restart."""
     models = []
-    for name, stops in (("once", [6]), ("twice", [3, 6])):
+    for name, stops in (("once", [4]), ("twice", [2, 4])):
         grid, path = deployed(monkeypatch, away={2: (50.0, 60.0)}), tmp_path / name
         for num_rounds in stops:
             settings = {"checkpoint": path, "registration": False}

@@ -61,7 +61,7 @@ def test_downlink_is_compressed_by_default_if_the_uplink_is(
     size: int, settings: dict[str, Any], is_whole: bool
 ) -> None:
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
-    train(strategy, app_of(step), arrays=initial_model(size), num_rounds=4)
+    train(strategy, app_of(step), arrays=initial_model(size), num_rounds=4, num_nodes=2)
     assert (
         downlink_fraction(strategy) >= 1.0
         if is_whole
@@ -100,7 +100,9 @@ def test_downlink_spec_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     strategy.summary()
     for size in (300_000, 30_000, 30):
         arrays = record_of(w=np.zeros(size, np.float32))
-        train(strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1)
+        train(
+            strategy, app_of(lambda x, _: x), arrays=arrays, num_rounds=1, num_nodes=2
+        )
     found = [line.partition("Downlink: ")[2] for line in caplog.messages]
     expected = ['preset "default"'] * 3 + ["uncompressed"]
     assert list(filter(None, found)) == expected
@@ -118,7 +120,7 @@ def test_resumed_run_keeps_an_uncompressed_downlink(
     tmp_path: Path,
 ) -> None:
     """Runs of earlier releases had one. An explicit ``downlink`` still overrides it."""
-    path, grid = tmp_path / "checkpoint", LoopbackGrid(app_of(step), NUM_NODES)
+    path, grid = tmp_path / "checkpoint", LoopbackGrid(app_of(step), 2)
     found = []
     for num_rounds, settings in enumerate(
         ({"downlink": None}, {}, {"downlink": True}), 2

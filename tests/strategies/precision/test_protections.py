@@ -85,11 +85,12 @@ def test_nothing_loosens_the_precise_preset(make, feedback):
         assert read_shared(targets.spec).nmse <= 0.001
         assert (targets.max_bits, targets.floor_nmse) == (0.0, 0.0)
         assert targets.absence_nmse is None
-    for observed, evaluates in product(OBSERVATIONS, [False, True]):
+    for evaluates in False, True:
         usual = Compressed(FedAvg(), **settings)
         limit = find_downlink_step(usual, Observations(), evaluates=evaluates)
-        assert find_downlink_step(strategy, observed, evaluates=evaluates) <= limit
         assert limit <= 0.1 * UPDATE / 10 * 1.001
+        for observed in OBSERVATIONS:
+            assert find_downlink_step(strategy, observed, evaluates=evaluates) <= limit
 
 
 def test_client_side_clipping_keeps_its_uplink_and_says_so(caplog):

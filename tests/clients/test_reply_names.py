@@ -145,6 +145,7 @@ def test_a_model_that_returns_in_another_record_keeps_its_personal_arrays():
 @pytest.mark.parametrize("names", [(), name_statistics(NETWORK)], ids=APIS)
 @pytest.mark.parametrize("personal", [NORMS, STATISTICS, [4, 11], [14, 15], [0, 1]])
 @pytest.mark.parametrize("values", ["trained", "kept by the client", "deltas"])
+@pytest.mark.quick_cases("trained-personal0-legacy", "deltas-personal1-message")
 def test_ordinary_lists_are_not_refused(names, personal, values):
     trained = train(NETWORK)
     for i, x in enumerate(NETWORK):
@@ -235,6 +236,7 @@ def test_every_selection_and_order_is_sent_correctly_or_refused(sent, feedback):
         ([W, 0 * V, V, 0 * V], False),
     ],
 )
+@pytest.mark.quick_cases("sent2-True-ef", "sent4-False-ef21")
 def test_no_selection_sends_a_clients_own_array_in_silence(
     sent, is_recognizable, feedback
 ):
@@ -322,6 +324,7 @@ def test_a_shifted_vector_is_no_slice_of_a_longer_one():
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("order", [omit(*NORMS), omit(*range(7))])
+@pytest.mark.quick_cases("order1-legacy")
 def test_the_strategy_gets_only_the_shared_arrays_of_a_shorter_list(api, order):
     seen = []
     app = ListApp(
@@ -357,6 +360,7 @@ def test_a_clients_own_head_does_not_pass_for_an_omitted_shared_head(api, caplog
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize(("length", "num_warnings"), [(1, 0), (2, 1), (3, 0)])
+@pytest.mark.quick_cases("2-1-message", "3-0-legacy")
 def test_a_list_that_may_hold_a_personal_array_warns_once(api, length, num_warnings):
     app = ListApp(
         [W, A, B],

@@ -218,6 +218,9 @@ ODD_MODELS = {
 
 @pytest.mark.parametrize("returned", ODD_MODELS)
 @pytest.mark.parametrize("sent", ["scalars", "strings", "empty", None])
+@pytest.mark.quick_cases(
+    "scalars-strings", "scalars-empty", "strings-dtypes", "empty-scalars"
+)
 def test_any_list_of_arrays_passes_in_both_directions(sent, returned):
     initial, reply = ODD_MODELS[sent or returned], ODD_MODELS[returned]
 

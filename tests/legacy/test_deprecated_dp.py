@@ -43,6 +43,7 @@ def test_the_defaults_are_those_for_client_side_clipping(name):
 @pytest.mark.parametrize(
     ("settings", "lengthens"), [({}, False), ({"feedback": "ef"}, True)]
 )
+@pytest.mark.quick_cases("settings0-False")
 def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
     """The one client repeats an update of norm 1, so that a residual builds up."""
     weights, _ = create_model()
@@ -61,6 +62,7 @@ def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
     assert (max(norms) > 1.0 + 1e-5) == lengthens
 
 
+@pytest.mark.ci
 def test_no_window_follows_the_secure_sum(caplog):
     ours = federate(num_rounds=2, wrap=wrap_with())
     assert ours.list_ways(2) == ["full", "full"]
@@ -78,6 +80,7 @@ def test_no_window_follows_the_secure_sum(caplog):
         ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, "waterfill"),
     ],
 )
+@pytest.mark.quick_cases('settings3-feedback="efdiana')
 def test_an_unsafe_setting_runs_with_one_warning(settings, words, caplog):
     ours = federate(num_rounds=2, wrap=wrap_with(**settings), **UNMASKED)
     assert list(ours.inner.means) == [1, 2]

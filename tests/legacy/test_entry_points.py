@@ -74,6 +74,7 @@ def top_k_model():
 @pytest.mark.sampled
 @pytest.mark.parametrize("app", APPS)
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
+@pytest.mark.ci
 def test_server_apps_train_the_same_model(app, workflow, top_k_model):
     model = run_server_app(used := top_k_strategy(), APPS[app], workflow=workflow)
     assert distance(model, top_k_model) < 1e-3
@@ -83,6 +84,7 @@ def test_server_apps_train_the_same_model(app, workflow, top_k_model):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.quick_cases("True")
 def test_client_side_clipping_needs_the_mod_first(is_first, caplog):
     mods = [CompressionMod(), fixedclipping_mod][:: 1 if is_first else -1]
     inner = DifferentialPrivacyClientSideFixedClipping(fedavg(), 0.0, 1.0, NUM_CLIENTS)

@@ -161,6 +161,7 @@ def test_returned_deltas_arrive_as_with_plain_flower():
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("accumulates", [False, True])
+@pytest.mark.ci
 def test_counts_arrive_as_with_plain_flower(accumulates):
     usual = np.random.default_rng(0).poisson(1.5, (50, 100))
 
@@ -232,6 +233,7 @@ def test_flowers_dp_wrapper_gets_plans_that_ignore_the_sum(caplog):
     assert "topk" not in caplog.text
 
 
+@pytest.mark.ci
 def test_the_first_round_after_a_resume_is_packed_and_exact(tmp_path):
     path = tmp_path / "checkpoint"
     saved = federate(num_rounds=2, checkpoint=path).inner.models[2][0]
@@ -245,6 +247,7 @@ def test_the_first_round_after_a_resume_is_packed_and_exact(tmp_path):
 
 
 @pytest.mark.parametrize(("before", "after"), [(0.02, 2.0), (3.0, 0.03)])
+@pytest.mark.quick_cases("0.02-2.0")
 def test_a_step_that_changes_a_hundredfold_is_fetched_in_full(before, after, caplog):
     calls = []
 
@@ -267,6 +270,7 @@ def test_a_step_that_changes_a_hundredfold_is_fetched_in_full(before, after, cap
 @posix_only("fork")
 @pytest.mark.sampled
 @pytest.mark.parametrize("home", ["files", "context"])
+@pytest.mark.ci
 def test_omitted_bits_survive_the_process(home, tmp_path):
     memory = FileHome(tmp_path) if home == "files" else ContextHome()
     mods, options = (
@@ -367,6 +371,7 @@ def test_a_damaged_reply_is_a_dropout(position, caplog):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("stage", ["setup", "collect_masked_vectors", "unmask"])
+@pytest.mark.ci
 def test_a_dropout_leaves_the_mean_of_the_others(stage):
     def drop(message, context, app):
         record = message.content.config_records.get(masked.STAGE_RECORD, {})
@@ -512,6 +517,7 @@ def test_packed_arrays_work_inside_an_outer_wrapper(caplog):
         ({"modulus_range": 2**60}, "packed"),
     ],
 )
+@pytest.mark.ci
 def test_other_ranges_survive_an_overflow(ranges, way):
     ours = federate(jump_in(2), workflow=SecAggPlusWorkflow(3, 2, **ranges))
     assert ours.list_ways(2)[0] == ours.list_ways(3)[0] == way
@@ -598,6 +604,7 @@ def test_a_client_without_its_reference_trains_once_in_the_same_round(caplog):
     assert ours.measure_error(3) < 0.011
 
 
+@pytest.mark.ci
 def test_groups_get_the_mean_of_their_own_models():
     class Groups(Recording):
         def configure_fit(self, server_round, parameters, client_manager):

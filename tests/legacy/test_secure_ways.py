@@ -84,6 +84,7 @@ def test_integers_stay_exact_after_a_resume(downlink, tmp_path, monkeypatch):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("downlink", ["auto", "1: f16(); *: auto"])
+@pytest.mark.ci
 def test_compact_has_the_downlink_of_the_default(downlink):
     runs = (
         federate(num_rounds=2, preset=p, downlink=downlink)

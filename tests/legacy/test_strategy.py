@@ -58,6 +58,7 @@ STRATEGIES = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.quick_cases("FedAvg")
 def test_lossless_compression_trains_the_plain_model(name):
     expected, plain_history = train(STRATEGIES[name](), plain())
     model, history = train(Compressed(STRATEGIES[name](), LOSSLESS), wrapped())
@@ -233,6 +234,7 @@ def test_partial_participation_registers_only_sampled_clients():
 
 @pytest.mark.parametrize("key", ["lr", "learning_rate"])
 @pytest.mark.parametrize("kind", [float, str])
+@pytest.mark.quick_cases("float-lr")
 def test_residuals_are_rescaled_when_the_learning_rate_changes(key, kind):
     """An update of round 1 that arrives in round 2 is multiplied by 0.1 / 0.2."""
 

@@ -70,6 +70,7 @@ def find_outdated():
         ),
     ],
 )
+@pytest.mark.quick_cases("defaults.MAX_ABSENCE-1000-outdated6")
 def test_a_constant_outdates_the_runs_of_its_mechanism(
     constant, value, outdated, monkeypatch
 ):
@@ -100,6 +101,7 @@ LOOSE_PAIR = defaults.SpecPair(LOOSE, LOOSE)
         ("precise", {"uplink": LOOSE}, {"precise"}),
     ],
 )
+@pytest.mark.quick_cases("default-change7-outdated7")
 def test_a_preset_outdates_the_runs_that_use_the_changed_part(
     preset, change, outdated, monkeypatch
 ):

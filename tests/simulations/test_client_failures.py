@@ -69,6 +69,9 @@ def read_notes(settings: Settings) -> str:
     ],
     ids=str,
 )
+@pytest.mark.quick_cases(
+    "{}-train_locally-1", "{'strategy': 'fedbuff'}-train_locally-5"
+)
 def test_one_exception_ends_the_run_which_then_resumes(
     changes, name, call, settings, monkeypatch
 ):
@@ -100,6 +103,7 @@ def test_a_deployment_outlasts_an_exception(settings, monkeypatch):
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
+@pytest.mark.quick_cases("fedavg")
 def test_the_report_counts_missing_and_rejected_updates(
     strategy, settings, monkeypatch
 ):
@@ -118,6 +122,7 @@ def test_the_report_counts_missing_and_rejected_updates(
     assert "1 missing and 1 rejected of " in read_notes(settings)
 
 
+@pytest.mark.ci
 def test_injected_faults_do_not_end_the_run(settings):
     # Exchanges 1 and 2 register the clients, and each further one is a round.
     settings = replace(settings, fraction_evaluate=0.0)

@@ -92,6 +92,7 @@ def test_an_ordinary_module_trains_and_repeats(optimizer):
     ],
 )
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+@pytest.mark.quick_cases("cpu-changes0")
 def test_an_ordinary_module_learns_in_a_federation(
     changes, device, tmp_path, monkeypatch
 ):
@@ -162,6 +163,7 @@ class Squeezing(nn.Linear):
         (lambda: nn.EmbeddingBag(2, 2, sparse=True), torch.int64),
     ],
 )
+@pytest.mark.quick_cases("<lambda>-dtype2", "<lambda>-dtype3")
 def test_a_model_that_passes_one_batch_does_not_fail_later(build, dtype):
     model, y = build(), torch.arange(17) % 2
     x = torch.stack([y, y], dim=1).to(dtype)

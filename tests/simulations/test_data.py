@@ -68,6 +68,7 @@ EMBEDDED = {"digits", "dialogues"}
 
 
 @pytest.mark.parametrize("name", [name for name in DATASETS if name not in EMBEDDED])
+@pytest.mark.quick_cases("mnist", "shakespeare")
 def test_missing_files_say_where_to_put_them(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

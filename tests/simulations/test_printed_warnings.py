@@ -75,6 +75,10 @@ def test_seeded_noise_is_not_private(list_warnings):
         ("--evict-after 2 --feedback ef21", ""),
     ],
 )
+@pytest.mark.quick_cases(
+    "--momentum 0.9 --alpha 1 --preset compact --uplink sign()-",
+    "--held-out 0 --fraction-evaluate 1-fraction-evaluate",
+)
 def test_a_flag_without_effect_is_named(flags, ignored):
     arguments = read_arguments(f"{TINY} {flags}".split())
     runs = [run.settings for run in arguments.all_runs]

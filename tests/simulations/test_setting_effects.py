@@ -214,6 +214,7 @@ def test_a_setting_has_its_effect(
         replace(BASES["decentralised"], **GOSSIP),
     ],
 )
+@pytest.mark.quick_cases("settings0")
 def test_results_do_not_differ_by_chance(settings: TaskSettings) -> None:
     first, second = simulate(settings), simulate.__wrapped__(settings)
     for key in first.keys() & {result for *_, result, _ in CASES}:
@@ -231,6 +232,7 @@ def test_results_do_not_differ_by_chance(settings: TaskSettings) -> None:
     ],
     ids=["nothing", "batches", "plain sampling", "sampling", "compressor"],
 )
+@pytest.mark.quick_cases("batches", "compressor")
 def test_the_seed_reaches_each_random_choice(
     changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def load_site(settings, source):
     ],
 )
 @pytest.mark.usefixtures("_both_runtimes")
+@pytest.mark.quick_cases("simulated-changes0", "deployed-changes3")
 def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
     files = write_file(tmp_path / "a", [1, 2]), write_file(tmp_path / "b", [0])
     run_sites(create_settings(tmp_path, **changes), *files)
@@ -85,6 +86,7 @@ def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
 
 
 @pytest.mark.usefixtures("_both_runtimes")
+@pytest.mark.ci
 def test_a_site_builds_the_initial_model_from_the_servers_spec(tmp_path):
     server = write_file(tmp_path / "wide", [0, 1, 2], width=64)
     site, sizes = write_file(tmp_path / "a", [1], width=64), {}
@@ -152,6 +154,7 @@ def test_only_the_nodes_log_names_an_unknown_label(tmp_path, caplog):
 
 @pytest.mark.parametrize(("classes", "num_warnings"), [([0, 1, 2], 0), ([1, 2], 1)])
 @pytest.mark.usefixtures("_both_runtimes")
+@pytest.mark.quick_cases("deployed-classes1-1")
 def test_the_server_warns_of_other_data(classes, num_warnings, tmp_path, caplog):
     settings = create_settings(tmp_path, partition="iid")
     own = write_file(tmp_path / "a", classes)
@@ -163,6 +166,7 @@ def test_the_server_warns_of_other_data(classes, num_warnings, tmp_path, caplog)
 
 @pytest.mark.usefixtures("_both_runtimes")
 @pytest.mark.parametrize("changes", [{}, FEDBUFF, FEDBUFF | {"uplink": "none"}])
+@pytest.mark.quick_cases("deployed-changes1")
 def test_the_server_warns_of_a_dataset_that_is_not_used(changes, tmp_path, caplog):
     settings = create_settings(tmp_path, partition="iid", **changes)
     run_sites(settings, settings.dataset, write_file(tmp_path / "a", [1, 2]))

@@ -46,6 +46,7 @@ def _write_run(
     ],
 )
 @pytest.mark.usefixtures("figures")
+@pytest.mark.quick_cases("runs1-the last evaluation.")
 def test_the_caption_counts_the_averaged_evaluations(runs, caption, tmp_path) -> None:
     for number, accuracies in enumerate(runs):
         _write_run(tmp_path / str(number) / "seed-0", accuracies)

@@ -50,6 +50,7 @@ def make_strategies(*args: object, **options: object) -> list[Strategy]:
 
 
 @pytest.mark.parametrize("variant", [0, 1])
+@pytest.mark.quick_cases("1")
 def test_without_staleness_fedbuff_equals_fedavg(variant: int) -> None:
     strategy = make_strategies(NUM_NODES, NUM_NODES)[variant]
     result = train(strategy, num_rounds=5)

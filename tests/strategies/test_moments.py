@@ -160,6 +160,7 @@ def test_the_mean_includes_outliers_and_rarely_trained_weights() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("periods", [(1, 1), (1, 2), (2, 1)])
+@pytest.mark.ci
 def test_clients_may_order_their_parameters_differently(
     periods: tuple[int, int],
 ) -> None:
@@ -177,6 +178,7 @@ def test_clients_may_order_their_parameters_differently(
 
 
 @pytest.mark.parametrize("name", ["w", "_orig_mod.w", "module.w", "w.default"])
+@pytest.mark.quick_cases("_orig_mod.w")
 def test_moments_of_personal_layers_stay_local_in_wrapped_models(name: str) -> None:
     both = [moments(n, torch.ones(3), torch.ones(3), 3.0) for n in (name, "b")]
     app = moments_app(lambda *_: both[0] | both[1])
@@ -218,6 +220,7 @@ def test_second_moments_of_vectors_get_no_low_rank_approximation() -> None:
 
 
 @pytest.mark.parametrize("in_a_loop", [False, True])
+@pytest.mark.quick_cases("False")
 def test_the_last_mean_is_sent_again_after_a_round_without_one(in_a_loop: bool) -> None:
     same = moments("w", torch.ones(3), torch.ones(3), 3.0)
     received: Received = {}

@@ -60,6 +60,7 @@ def expect_nmse(x, decoded):
         f"a: {TOPK}; *: auto",
     ],
 )
+@pytest.mark.quick_cases("a: topk(fraction=0.1); *: auto")
 def test_the_input_includes_the_residual(uplink):
     errors, changes, _ = run(uplink)
     residual = 0.0
@@ -133,6 +134,7 @@ def test_detected_clipping_ends_the_reports():
         "steps(topk(k=5), at=2, then=waterfill(bytes=6000))",
     ],
 )
+@pytest.mark.quick_cases("b: topk(k=5); *: waterfill(nmse=0.1)")
 def test_the_report_neither_steers_nor_warns(uplink, monkeypatch):
     with logged() as warnings:
         errors, changes, _ = run(uplink)
@@ -145,6 +147,7 @@ def test_the_report_neither_steers_nor_warns(uplink, monkeypatch):
 @pytest.mark.parametrize(
     "uplink", [TOPK, "waterfill(nmse=0.1)", "a: f16(); *: auto", "auto"]
 )
+@pytest.mark.quick_cases("a: f16(); *: auto")
 def test_the_summary_has_the_mean_of_a_written_uplink(uplink, caplog):
     with caplog.at_level(logging.INFO, "flwr"):
         errors, _, _ = run(uplink)

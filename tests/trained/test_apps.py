@@ -40,6 +40,7 @@ def mark_app(name: str):
 
 
 @pytest.mark.parametrize("name", [mark_app(name) for name in QUICK + SLOW])
+@pytest.mark.quick_cases("raw late untrained message default")
 def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
     score = score_app(APPS[name])
     assert score.is_good, str(score)

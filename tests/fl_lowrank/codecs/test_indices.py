@@ -124,6 +124,7 @@ def test_clustered_sets_cost_far_less(name: str, max_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("universe", [0, 1, 2, 8, 10_000_000])
+@pytest.mark.quick_cases("0", "1", "2", "8")
 def test_empty_and_full_sets_cost_one_byte(universe: int) -> None:
     assert len(check_round_trip(np.arange(0), universe)) == 1
     assert len(check_round_trip(np.arange(universe), universe)) == 1

@@ -35,6 +35,7 @@ def check_round_trip(symbols: NDArray[np.int64]) -> bytes:
 @pytest.mark.sampled
 @pytest.mark.parametrize("count", [1000, 10_000, 1_000_000])
 @pytest.mark.parametrize("name", EIGHT_BIT_STREAMS)
+@pytest.mark.quick_cases("laplace 12-1000")
 def test_size_is_within_3_percent_and_64_bytes_of_the_entropy(
     name: str, count: int
 ) -> None:
@@ -69,6 +70,7 @@ def test_one_huge_value_among_a_million_zeros() -> None:
 
 
 @pytest.mark.parametrize(("shape", "excess"), [(1.0, 0.005), (0.5, 0.02)])
+@pytest.mark.quick_cases("0.5-0.02")
 def test_heavy_tails_are_coded_near_their_entropy(shape: float, excess: float) -> None:
     rng = np.random.default_rng(0)
     magnitudes = np.floor(rng.pareto(shape, 1_000_000) + 1).clip(max=2.0**62)

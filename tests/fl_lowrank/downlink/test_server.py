@@ -51,6 +51,7 @@ def test_arrays_that_must_be_lossless_arrive_unchanged() -> None:
 @pytest.mark.parametrize(
     ("reason", "num_rounds"), [(Reason.SYMMETRIC, 1), (Reason.RECOMPUTED, 5)]
 )
+@pytest.mark.quick_cases("symmetric-1")
 def test_a_report_expires(reason: Reason, num_rounds: int) -> None:
     client, is_exact = Network(WATERFILL), []
     for server_round in range(9):

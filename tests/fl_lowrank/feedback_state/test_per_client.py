@@ -119,6 +119,7 @@ def test_evicting_from_a_sum_resets_the_state() -> None:
 
 
 @pytest.mark.parametrize("last", [1, 2])
+@pytest.mark.quick_cases("2")
 def test_evicted_ef_client_restarts_without_resending(last: int) -> None:
     """An applied update is not sent again, even if it was the client's first."""
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", seed=0)

@@ -308,6 +308,13 @@ def test_tied_option_packs_equal_arrays_once() -> None:
         (b" " * (1 << 26), "at most 1048576 bytes"),
     ],
 )
+@pytest.mark.quick_cases(
+    "description0-two arrays 'w'",
+    "description1-without a size",
+    "description3-truncated",
+    "description5-at most 1 bytes",
+    "description10-nested too deeply",
+)
 def test_forged_descriptions_are_rejected_quickly(
     description: Any, reason: str
 ) -> None:

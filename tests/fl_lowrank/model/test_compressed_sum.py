@@ -88,6 +88,7 @@ def test_one_message_is_added_bit_for_bit() -> None:
 
 
 @pytest.mark.parametrize("spec", SPECS)
+@pytest.mark.quick_cases("waterfill(ratio=0.2)")
 def test_norm_equals_the_norm_of_the_decoded_update(spec: str) -> None:
     (data,) = messages([spec]).values()
     sums = UpdateSum(LAYOUT)

@@ -51,6 +51,7 @@ def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> N
 
 @pytest.mark.parametrize("largest", [1, 3, 40])
 @pytest.mark.parametrize("spec", SPECS)
+@pytest.mark.quick_cases("waterfill(ratio=0.01, nmse=0.01, most=7000)-1")
 def test_step_search_ends_among_subnormal_numbers(spec: str, largest: int) -> None:
     """The search must stop when no float64 value lies between two steps."""
     multiples = np.random.default_rng(0).integers(-largest, largest + 1, 3000)

@@ -158,6 +158,7 @@ def test_one_large_matrix_is_decomposed_once(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1e25])
+@pytest.mark.quick_cases("1e-30")
 def test_extreme_magnitudes_keep_the_error_bound(scale: float) -> None:
     update = {name: scale * x for name, x in make_update().items()}
     data, _ = ModelCodec("waterfill(nmse=0.1)").encode(update, {}, Rng(0))

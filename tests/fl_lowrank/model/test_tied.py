@@ -34,6 +34,7 @@ def encoded(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
+@pytest.mark.quick_cases("spherical(block=4)")
 def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> None:
     x = update(0)
     once = {name: x[name] for name in ("embed", "mid")}
@@ -63,6 +64,7 @@ def test_untied_tensors_are_encoded_unchanged() -> None:
 
 @pytest.mark.parametrize("spec", ["waterfill(ratio=0.2)", "*: powersgd(rank=2)"])
 @pytest.mark.parametrize("tied", [[1, 1, 1], [1, 1, 0], [0, 1, 1]])
+@pytest.mark.quick_cases("tied0-*: powersgd(rank=2)", "tied1-waterfill(ratio=0.2)")
 def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) -> None:
     """Some clients may run an older release, or may have untied the tensors."""
     layout = layout_of(update(0))

@@ -65,6 +65,7 @@ def size_and_error(spec: str, x: dict[str, Tensor]) -> tuple[int, float]:
 
 
 @pytest.mark.parametrize("method", ["dither", "topk"])
+@pytest.mark.quick_cases("dither")
 def test_message_fills_but_does_not_exceed_the_budget(method: str) -> None:
     for limit in (120, 500, 2500, 9000):
         size, _ = size_and_error(f'budget(bytes={limit}, method="{method}")', update())

@@ -151,6 +151,7 @@ def test_full_and_unusable_gpus_are_hidden(have, monkeypatch):
         ("7.0", {"ROCR": "4,5,6"}, ["2", "1"]),  # HIP counts within ROCR's list
     ],
 )
+@pytest.mark.quick_cases("None-variables2-expected2", "7.0-variables5-expected5")
 def test_ray_sees_the_chosen_amd_gpus(
     hip_version, variables, expected, have, monkeypatch
 ):
@@ -244,6 +245,10 @@ def plan(monkeypatch, tmp_path):
         ("--num-clients 1 --num-gpus-per-client 2", 2, 0.5),
     ],
 )
+@pytest.mark.quick_cases(
+    "--num-clients 100 --strategy fedbuff --concurrency 8-4-2",
+    "--num-clients 4 --num-gpus-per-client 0.2-4-1",
+)
 def test_ray_gets_no_spare_actors(flags, num_gpus, per_gpu, have, plan, capsys):
     have(Machine(12, [40 * GB] * 4 + [0]))
     _, placement, visible = plan(*flags.split())
@@ -288,6 +293,7 @@ def create_settings(folder: Path, *flags: str):
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
 @pytest.mark.usefixtures("figures")
+@pytest.mark.quick_cases("fedbuff")
 def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, capsys):
     flags = "--model", "logistic", "--strategy", strategy, "--buffer-size", "2"
     train_over_loopback(2, create_settings(tmp_path, *flags))

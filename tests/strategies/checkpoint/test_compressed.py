@@ -181,6 +181,7 @@ def test_an_eviction_is_checkpointed_immediately(memory: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
+@pytest.mark.quick_cases("per-node")
 def test_a_run_resumes_without_a_clients_state(memory: str, tmp_path: Path) -> None:
     path = tmp_path / "c"
 

@@ -50,6 +50,7 @@ def expected_models(num_rounds: int, period: int = 1) -> np.ndarray:
 
 
 @pytest.mark.parametrize("period", [1, 3])
+@pytest.mark.quick_cases("3")
 def test_consensus_equals_local_steps_and_matrix_mixing(period: int) -> None:
     strategy, app = Consensus(MIXING, period), App()
     result, grid = train(strategy, app, 8)

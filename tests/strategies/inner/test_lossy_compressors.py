@@ -83,6 +83,7 @@ def ef21() -> Mod:
     ("name", "feedback"),
     list(zip([*LINEAR, *OTHERS], cycle([ef21, plain]), strict=False)),
 )
+@pytest.mark.quick_cases("FedAvg-ef21")
 def test_every_strategy_matches_the_reference_implementation(
     name: str, feedback: Callable[[], Mod]
 ) -> None:

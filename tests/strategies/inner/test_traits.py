@@ -58,6 +58,7 @@ class Delegating(Strategy):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
+@pytest.mark.quick_cases("FedAvg")
 def test_lossless_uplink_preserves_every_strategys_result(name: str) -> None:
     """An update counts as delivered even if the strategy then discards it."""
     make = (LINEAR | OTHERS)[name]
@@ -162,6 +163,7 @@ PRIVATE = ["fixed clipping", "adaptive clipping"]
 
 
 @pytest.mark.parametrize("name", PRIVATE)
+@pytest.mark.quick_cases("fixed clipping")
 def test_an_error_does_not_make_dp_skip_the_round(name: str) -> None:
     def fail(reply: Message) -> None:
         raise RuntimeError("out of memory")
@@ -220,6 +222,7 @@ CLIENT_SIDE = {
 
 @pytest.mark.parametrize("name", CLIENT_SIDE)
 @pytest.mark.parametrize("uplink", ["identity()", "*: topk(fraction=0.5)"])
+@pytest.mark.quick_cases("*: topk(fraction=0.5)-fixed")
 def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
     make, clipping_mod = CLIENT_SIDE[name]
     app = quadratic_app([CompressionMod(), clipping_mod])

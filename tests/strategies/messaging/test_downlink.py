@@ -34,6 +34,7 @@ from tests.support.small_runs import (
     [DOWNLINK, "*: dither(nmse=0.2)", "*: topk(fraction=0.3) >> natural()", "sign()"],
 )
 @pytest.mark.parametrize("fraction", [1.0, 0.25])
+@pytest.mark.quick_cases("0.25-sign()")
 def test_server_and_clients_hold_identical_references(
     downlink: str, fraction: float
 ) -> None:

@@ -111,6 +111,7 @@ def test_replies_to_requests_from_before_a_restart_are_errors(tmp_path: Path) ->
     [("w", 20_000, "f8"), ("w", 10_000, "f4"), ("v", 20_000, "f4")],
     ids=["after FedAdam", "submodel", "next fragment"],
 )
+@pytest.mark.quick_cases("submodel", "next fragment")
 def test_a_resumed_loop_may_send_other_arrays_than_its_last(
     tmp_path: Path, name: str, size: int, dtype: str
 ) -> None:

@@ -62,10 +62,12 @@ def trace_stages(failing_rounds, *lengths, path=None):
         pytest.param({4}, "000010", id="unless no rollback has helped"),
     ],
 )
+@pytest.mark.quick_cases("an outage resets it", "no try in the last three rounds")
 def test_the_length_of_a_pause(failing_rounds, expected):
     assert trace_stages(failing_rounds, len(expected)) == expected
 
 
+@pytest.mark.ci
 def test_a_resumed_run_continues_its_pause(tmp_path):
     found = trace_stages({4, 6, 9}, 7, 11, 14, path=tmp_path / "run.ckpt")
     assert found == "00001011011110"  # as without a stop

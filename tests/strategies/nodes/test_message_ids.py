@@ -71,6 +71,7 @@ class PullingGrid(DirectGrid):
 
 @pytest.mark.parametrize(("silent", "nodes"), [((), [0, 1, 2]), ((11,), [0, 2])])
 @pytest.mark.parametrize("front_end", ["Compressed", "own start", "CompressedGrid"])
+@pytest.mark.quick_cases("own start-silent1-nodes1")
 def test_every_answering_node_is_aggregated(front_end, silent, nodes):
     grid = DirectGrid(quadratic_app(), silent)
     strategy = OwnLoop() if front_end == "own start" else FedAvg()

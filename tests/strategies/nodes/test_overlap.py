@@ -117,6 +117,7 @@ def test_a_lost_reply_does_not_affect_other_messages(
     assert grid.now < 200.0
 
 
+@pytest.mark.ci
 def test_an_app_without_evaluation_trains_in_every_round(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:

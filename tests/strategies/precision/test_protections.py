@@ -77,6 +77,7 @@ def find_downlink_step(strategy, observed, *, evaluates):
 
 @pytest.mark.parametrize("feedback", ["ef", "plain", "w: plain; *: ef", "ef21"])
 @pytest.mark.parametrize("make", STRATEGIES.values(), ids=STRATEGIES)
+@pytest.mark.quick_cases("FedAvg-ef", "FedAvgM-w: plain; *: ef")
 def test_nothing_loosens_the_precise_preset(make, feedback):
     settings = {"preset": "precise", "memory": "per-node"}
     strategy = Compressed(make(), feedback=feedback, **settings)
@@ -107,6 +108,7 @@ def test_client_side_clipping_keeps_its_uplink_and_says_so(caplog):
 
 @pytest.mark.parametrize("preset", PRESETS)
 @pytest.mark.parametrize("make", STRATEGIES.values(), ids=STRATEGIES)
+@pytest.mark.quick_cases("FedMedian-compact")
 def test_a_switched_on_downlink_is_as_fine_as_auto_and_the_default(make, preset):
     switched, auto = (
         Compressed(make(), downlink=value, preset=preset).downlink
@@ -200,6 +202,7 @@ def test_clients_get_rules_without_auto():
         ({"downlink": "*w: topk(fraction=0.01); *: auto"}, ["downlink"]),
     ],
 )
+@pytest.mark.quick_cases("settings5-warned5", "settings6-warned6")
 def test_control_variates_warn_once_of_a_looser_spec_string(settings, warned):
     _, _, warnings = run(with_variates(), **settings)
     assert len(warnings) == len(warned)

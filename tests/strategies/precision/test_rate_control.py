@@ -153,6 +153,7 @@ def test_a_grid_also_meets_the_size_target() -> None:
     assert distance(found, plain(FedAvg)) < 0.1
 
 
+@pytest.mark.ci
 def test_a_small_budget_excludes_the_headers() -> None:
     """The headers of a message are more than half of this budget."""
     target = fll.rng.stream(96).normal(1000).numpy()
@@ -258,6 +259,7 @@ def test_a_schedule_may_have_other_compressors_too(first: str) -> None:
     assert not any(row["dropped"] for row in strategy.ledger.rounds())
 
 
+@pytest.mark.ci
 def test_tensors_of_two_scales_meet_the_size_target_together() -> None:
     """With one payload each, their shared step must not get finer in every round."""
     rng = np.random.default_rng(0)

@@ -43,6 +43,7 @@ def run(api, forms, **settings):
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("form", ["nothing", "token"])
+@pytest.mark.quick_cases("token-legacy")
 def test_weights_that_return_in_another_way_get_the_limit(api, form):
     errors, reasons = run(api, [form] * 3)
     assert "reshaped-replies" in reasons
@@ -50,6 +51,7 @@ def test_weights_that_return_in_another_way_get_the_limit(api, form):
 
 
 @pytest.mark.parametrize("api", APIS)
+@pytest.mark.quick_cases("legacy")
 def test_one_update_rules_out_the_limit_also_after_a_resume(api, tmp_path):
     path, forms = tmp_path / "run.ckpt", ["update", "nothing", "nothing"]
     run(api, forms[:1], checkpoint=path)

@@ -98,6 +98,7 @@ def test_legacy_metrics_configs_and_properties_count_as_at_the_transport(log):
     assert len(log("downlink. The largest is 'teacher'")) == 1
 
 
+@pytest.mark.ci
 def test_the_summary_counts_metrics_and_queries(log):
     def add_gradients(reply):
         reply.content["metrics"]["gradients"] = [0.5] * 30_000  # as large as the model

@@ -18,6 +18,7 @@ def take_clipped_step(model, client, round_):
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("feedback", ["plain", "ef"])
 @pytest.mark.parametrize("uplink", [TOPK, "natural()"])
+@pytest.mark.quick_cases("natural()-ef-legacy")
 def test_only_missing_settings_are_advised(api, feedback, uplink):
     initial = np.random.default_rng(0).standard_normal((40, 50), np.float32)
     app = ListApp([initial], take_clipped_step, num_rounds=2)

@@ -55,6 +55,7 @@ def test_the_ledger_fills_no_gap_in_a_metric_of_the_app(tmp_path):
 
 
 @pytest.mark.parametrize("make", [FedAvg, lambda **given: FedBuff(2, 2, **given)])
+@pytest.mark.quick_cases("<lambda>")
 def test_metrics_in_a_dict_keep_their_types_across_a_resume(make, tmp_path):
     own = {
         "loss": np.float32(0.5),

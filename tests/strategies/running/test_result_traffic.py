@@ -32,6 +32,7 @@ def assert_equals_ledger(strategy, num_rounds, result):
 
 @pytest.mark.parametrize("uplink", ["auto", None])
 @pytest.mark.parametrize("inner", [FedAvg, Overriding, lambda: FedBuff(2, 2)])
+@pytest.mark.quick_cases("FedAvg-auto", "<lambda>-auto")
 def test_the_result_equals_the_ledger(inner, uplink):
     strategy = Compressed(inner(), uplink=uplink, seed=0)
     app = app_of(lambda arrays, partition: {"w": arrays["w"] + partition})
@@ -39,6 +40,7 @@ def test_the_result_equals_the_ledger(inner, uplink):
 
 
 @pytest.mark.parametrize("num_rounds", [2, 4])
+@pytest.mark.quick_cases("2")
 def test_a_resumed_run_counts_the_evaluation_that_it_repeats(num_rounds, tmp_path):
     grid, path = LoopbackGrid(quadratic_app(), 2), tmp_path / "run.ckpt"
     strategy = Compressed(FedAvg(), seed=0, checkpoint=path)

@@ -183,6 +183,9 @@ def test_decentralised_strategies_reject_unmatched_patterns() -> None:
         ("", []),
     ],
 )
+@pytest.mark.quick_cases(
+    "Partition-1; partition-2-expected2-ef21", "names4-expected4-plain"
+)
 def test_clients_are_evicted_by_name(
     feedback: str, names: Any, expected: list[str], tmp_path: Path
 ) -> None:

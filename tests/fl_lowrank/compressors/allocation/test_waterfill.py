@@ -64,6 +64,7 @@ def test_messages_meet_the_size_target(ratio: float) -> None:
         assert 0.9 * limit < len(fll.pack(again)) <= limit
 
 
+@pytest.mark.ci
 def test_low_rank_plus_noise_meets_the_size_target() -> None:
     """The noise has a flat spectrum, so a few components predict the size badly."""
     x = RNG.child("l").normal(3072, 8) @ RNG.child("r").normal(8, 768)
@@ -282,6 +283,7 @@ def test_relative_steps_treat_tensors_of_any_scale_alike() -> None:
 
 
 @pytest.mark.parametrize("nmse", [0.001, 0.05, 0.3])
+@pytest.mark.quick_cases("0.05")
 def test_messages_meet_the_error_target(nmse: float) -> None:
     for x in (low_rank(200, 300, 4), RNG.normal(60_000), RNG.normal(250, 240) ** 5):
         payload, state = Waterfill(nmse=nmse).encode(x, {}, RNG)
@@ -302,6 +304,7 @@ def test_finer_step_wins_between_size_and_error_targets() -> None:
 
 
 @pytest.mark.parametrize("shape", [(1_000_000, 3), (3, 1_000_000)])
+@pytest.mark.quick_cases("shape1")
 def test_the_encoder_knows_its_error_on_long_matrices(shape: tuple[int, int]) -> None:
     x = RNG.normal(shape[0], 1) @ RNG.child(1).normal(1, shape[1])
     x = x / x.std() + 0.045 * RNG.child(2).normal(*shape)
@@ -452,6 +455,7 @@ def test_the_error_target_holds_if_the_sample_misses_all_changed_rows() -> None:
 
 
 @pytest.mark.parametrize("noise", [0.4, 1.0])
+@pytest.mark.quick_cases("0.4")
 def test_the_size_is_met_quickly_where_entries_start_to_be_sent(noise, monkeypatch):
     """A downlink delta has a low rank, plus the bounded error of the initial model."""
     calls, quantize = [], JointQuantizer.quantize

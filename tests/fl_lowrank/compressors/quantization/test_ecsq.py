@@ -121,6 +121,7 @@ def test_few_distinct_magnitudes_need_few_bits() -> None:
     ("nmse", "most"),
     [(0.02, 1.12), (0.05, 1.15), (0.1, 1.18), (0.2, 1.25), (0.4, 1.36)],
 )
+@pytest.mark.quick_cases("0.4-1.36")
 def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -> None:
     """At high rates the excess is a quarter bit per entry (Gish and Pierce, 1968)."""
     x = inputs(D)["normal"]

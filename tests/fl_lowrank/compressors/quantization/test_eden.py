@@ -73,6 +73,7 @@ def test_error_and_size_are_within_limits_at_integer_rates(
     ("bits", "contractive"),
     [(0.1, 0.9363), (0.5, 0.6817), (1.3, 0.2752), (1.5, 0.2152), (2.5, 0.0647)],
 )
+@pytest.mark.quick_cases("1.5-0.2152")
 def test_error_and_size_match_theory_at_fractional_rates(
     bits: float, contractive: float
 ) -> None:
@@ -118,6 +119,7 @@ def test_the_inner_product_with_x_is_exact(bits: float, d: int) -> None:
 
 
 @pytest.mark.parametrize("bits", [0.4, 1, 1.5, 2.5])
+@pytest.mark.quick_cases("1.5")
 def test_the_contractive_scale_is_the_projection(bits: float) -> None:
     """The error is orthogonal to the decoded vector, so the squared norms add up."""
     for d in (1, 2, 7, 300):

@@ -48,6 +48,7 @@ def test_the_error_does_not_depend_on_x(step: float, d: int) -> None:
 
 
 @pytest.mark.parametrize("nmse", [1e-4, 0.02, 0.3, 0.8])
+@pytest.mark.quick_cases("0.0001")
 def test_nmse_is_met(nmse: float) -> None:
     for name, x in inputs(50_000).items():
         assert error(x, send(Dither(nmse=nmse), x)) == pytest.approx(nmse, rel=0.03)

@@ -69,6 +69,7 @@ def kinds_of_weights(d: int = D) -> dict[str, Tensor]:
 
 @pytest.mark.parametrize("cls", GREEDY)
 @pytest.mark.parametrize("k", [1, 7, D])
+@pytest.mark.quick_cases("400-MdGreedyWeighted")
 def test_greedy_operators_equal_topk_for_equal_weights(
     cls: type[ByImportance], k: int
 ) -> None:
@@ -131,6 +132,7 @@ def test_inclusion_probabilities_are_capped_proportions(k: int) -> None:
 
 @pytest.mark.parametrize("uniform", [0.05, 1.0])
 @pytest.mark.parametrize("name", kinds_of_weights())
+@pytest.mark.quick_cases("none-1.0")
 def test_zeta_holds_for_all_weights_exactly(uniform: float, name: str) -> None:
     """``E|C(x)|^2 = sum x_i^2 / pi_i``; a value reveals ``pi_i = x_i / C_i``."""
     weights = kinds_of_weights()[name]

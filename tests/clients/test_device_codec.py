@@ -162,6 +162,9 @@ def test_the_estimate_matches_what_the_default_uplink_asks_of_a_gpu(monkeypatch)
     ],
     ids=repr,
 )
+@pytest.mark.quick_cases(
+    "OutOfMemoryError('CUDA out of memory. Tried to allocate 2 MiB')"
+)
 def test_any_failure_on_the_gpu_falls_back_to_the_cpu(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:

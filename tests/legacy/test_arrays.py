@@ -172,6 +172,7 @@ def test_a_rule_compresses_an_appended_array_unless_exact_lists_it():
     assert measure_variate_error(rules, exact=[3]) < 1e-5
 
 
+@pytest.mark.ci
 def test_hundreds_of_appended_arrays_fit_into_a_request():
     variates = list(np.random.default_rng(0).normal(size=(300, 2, 3)).astype("f"))
 

@@ -142,6 +142,7 @@ def test_a_reply_of_other_shapes_than_most_is_a_dropout(change, mods, caplog):
     assert "as in most replies" in caplog.text
 
 
+@pytest.mark.ci
 def test_one_reply_without_masked_arrays_does_not_end_compression():
     def remove(message, context, app):
         reply = app(message, context)

@@ -111,6 +111,7 @@ def test_a_preset_outdates_the_runs_that_use_the_changed_part(
     assert find_outdated() == outdated
 
 
+@pytest.mark.ci
 def test_a_new_preset_or_an_unused_constant_outdates_nothing(monkeypatch):
     monkeypatch.setitem(defaults.PRESETS, "new", defaults.Preset(LOOSE, LOOSE))
     monkeypatch.setattr(defaults, "NEW_UPLINK", LOOSE, raising=False)

@@ -161,6 +161,7 @@ def test_a_comparison_grows_by_rows_seeds_and_rounds(simulate):
     assert {row.num_rounds for row in read_summaries(ROOT)} == {3}
 
 
+@pytest.mark.ci
 def test_a_single_run_becomes_part_of_a_comparison(simulate):
     flags = f"digits-compare {TINY} --seed 0 --only default"
     simulate(f"{flags} --name whole")

@@ -187,6 +187,7 @@ def test_moments_of_personal_layers_stay_local_in_wrapped_models(name: str) -> N
 
 
 @pytest.mark.parametrize("wrapper", ["_orig_mod", "module"])
+@pytest.mark.quick_cases("_orig_mod")
 def test_personal_patterns_may_include_the_wrappers_prefix(
     wrapper: str,
 ) -> None:
@@ -199,6 +200,7 @@ def test_personal_patterns_may_include_the_wrappers_prefix(
 
 
 @pytest.mark.parametrize("pattern", ["f*", "s*"])
+@pytest.mark.quick_cases("f*")
 def test_personal_patterns_do_not_match_the_prefixes_of_moments(pattern: str) -> None:
     """These patterns must not make "first/w", "second/w" or "steps/w" personal."""
     both = [moments(n, torch.ones(3), torch.ones(3), 3.0) for n in (pattern[0], "w")]

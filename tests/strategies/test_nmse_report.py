@@ -91,6 +91,7 @@ def test_the_error_of_an_unbiased_compressor_exceeds_one():
 
 
 @pytest.mark.parametrize("feedback", ["ef", "plain"])
+@pytest.mark.quick_cases("ef")
 def test_rows_that_a_mask_keeps_have_no_error(feedback):
     update = {name: x.copy() for name, x in UPDATE.items()}
     update["b"][10:] = 0.0
@@ -110,6 +111,7 @@ def test_lossless_and_zero_updates_have_no_report():
         DifferentialPrivacyServerSideFixedClipping,
     ],
 )
+@pytest.mark.quick_cases("DifferentialPrivacyClientSideFixedClipping")
 def test_a_dp_wrapper_gets_no_report(wrapper):
     errors, _, requests = run(
         f"*: {TOPK}", wrap=lambda inner: wrapper(inner, 0.001, 5.0, 1), feedback="plain"

@@ -57,6 +57,7 @@ def test_the_error_follows_the_updates_and_not_the_weights(scale):
         assert 0.4 * UPDATE < (found["w"] - model["w"]).std() < 0.8 * UPDATE
 
 
+@pytest.mark.ci
 def test_the_error_keeps_shrinking_while_the_updates_stay_large():
     network = Network()
     for number in range(20):

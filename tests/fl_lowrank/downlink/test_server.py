@@ -63,6 +63,7 @@ def test_a_report_expires(reason: Reason, num_rounds: int) -> None:
     assert is_exact == [False, *[True] * num_rounds, *[False] * (8 - num_rounds)]
 
 
+@pytest.mark.ci
 def test_repeated_report_lasts_longer() -> None:
     client = Network(WATERFILL)
     server = client.server

@@ -108,6 +108,7 @@ def test_the_server_evaluates_the_mean_model() -> None:
 
 
 @pytest.mark.parametrize("evaluate_every", [0, 3])
+@pytest.mark.quick_cases("0")
 def test_run_that_stops_early_is_evaluated(evaluate_every: int) -> None:
     strategy = Consensus(MIXING, evaluate_every=evaluate_every)
     seen = []
@@ -125,6 +126,7 @@ def test_run_that_stops_early_is_evaluated(evaluate_every: int) -> None:
     np.testing.assert_allclose(result.arrays["w"].numpy(), mean, rtol=1e-5)
 
 
+@pytest.mark.ci
 def test_nodes_with_different_periods_mix_when_both_are_due() -> None:
     periods = (1, 1, 2, 2)
     strategy = Consensus(MIXING, periods, train_periods=periods)

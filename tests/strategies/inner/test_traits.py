@@ -175,6 +175,7 @@ def test_an_error_does_not_make_dp_skip_the_round(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PRIVATE)
+@pytest.mark.quick_cases("fixed clipping")
 def test_dp_continues_after_a_round_without_usable_replies(name: str) -> None:
     rounds: list[int] = []
 
@@ -232,6 +233,7 @@ def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
 
 
 @pytest.mark.parametrize("name", CLIENT_SIDE)
+@pytest.mark.quick_cases("fixed")
 def test_the_defaults_keep_the_clipping_norm(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

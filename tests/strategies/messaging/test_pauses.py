@@ -73,6 +73,7 @@ def test_a_resumed_run_continues_its_pause(tmp_path):
     assert found == "00001011011110"  # as without a stop
 
 
+@pytest.mark.ci
 def test_the_warning_names_the_length_of_the_pause():
     with logged() as lines:
         trace_stages({4, 6}, 7)

@@ -80,6 +80,7 @@ def test_pipelining_does_not_change_the_results(
     assert seen[0] == seen[1]
 
 
+@pytest.mark.ci
 def test_the_result_counts_the_bytes_of_overlapped_evaluations(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,6 +91,7 @@ def test_only_the_size_target_grows_with_the_absences(requests):
     assert default == pytest.approx(written, rel=0.02)
 
 
+@pytest.mark.ci
 def test_a_custom_loop_gets_the_larger_target(requests):
     grid = CompressedGrid(create_grid(), downlink=None)
     train(InTurn(), grid=grid, arrays=record_of(w=START), num_rounds=6)
@@ -138,6 +139,7 @@ def test_a_server_optimizer_keeps_its_target(requests):
     assert list_percents(requests) == [2.5] * 3
 
 
+@pytest.mark.ci
 def test_a_written_rule_beside_auto_keeps_its_target(requests):
     strategy = Compressed(InTurn(), "w: waterfill(ratio=0.01); *: auto", downlink=None)
     app = app_of(lambda arrays, _: {n: x + 0.01 * x[::-1] for n, x in arrays.items()})

@@ -141,6 +141,7 @@ def test_integers_that_averaging_converts_do_not_end_the_choice(front_end):
 
 
 @pytest.mark.parametrize(("downlink", "expected"), [("auto", None), (True, F16)])
+@pytest.mark.ci
 def test_control_variates_do_not_change_the_choice(downlink, expected):
     model = SMALL + [np.zeros_like(x) for x in SMALL]
     outcome = run_front_end("Compressed", model, downlink=downlink)
@@ -235,6 +236,7 @@ def test_a_diverged_reply_is_rejected_in_any_dtype(front_end, dtype, factor):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
+@pytest.mark.quick_cases("legacy")
 def test_a_personal_array_stays_on_the_client_in_any_dtype(front_end):
     outcome = run_front_end(front_end, TINY, step=convert_replies("f4"), personal=1)
     assert outcome.final[0].dtype == "f4"

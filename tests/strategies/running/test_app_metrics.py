@@ -30,6 +30,7 @@ def report(metrics, rounds=range(1, 10)):
 
 
 @pytest.mark.parametrize("make", [FedAvg, lambda **given: FedBuff(2, 2, **given)])
+@pytest.mark.quick_cases("<lambda>")
 def test_the_result_and_the_log_show_the_apps_values(make, caplog):
     caplog.set_level(logging.INFO, "flwr")
     own = {"nmse": 0.25, "dropped": 0.0, "bytes_up": 7.0, "staleness": 5.0}

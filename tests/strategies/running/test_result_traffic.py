@@ -72,6 +72,7 @@ def test_a_strategy_with_its_own_start_has_its_byte_counts_only_in_the_ledger():
     assert strategy.ledger.round(2)["bytes_down_evaluate"] > 0
 
 
+@pytest.mark.ci
 def test_the_metrics_that_an_earlier_release_has_stored_stay(tmp_path, monkeypatch):
     grid, path = LoopbackGrid(quadratic_app(), 2), tmp_path / "run.ckpt"
     strategy = Compressed(FedAvg(), seed=0, checkpoint=path)

@@ -102,6 +102,7 @@ def test_entries_round_to_adjacent_levels() -> None:
 
 
 @pytest.mark.parametrize("d", [100, 4096])
+@pytest.mark.quick_cases("100")
 def test_terngrad_variance_is_attained_by_one_large_entry(d: int) -> None:
     """``E|C(x)|^2 = max |x| * sum |x|``; 60 draws at 5 sigma."""
     x = signs(d)

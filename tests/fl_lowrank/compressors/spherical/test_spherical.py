@@ -106,6 +106,7 @@ def test_bits_per_block_are_within_three_of_the_lower_bound(
 
 
 @pytest.mark.parametrize(("alpha", "block"), [(0.5, 16), (0.1, 8)])
+@pytest.mark.quick_cases("0.5-16")
 def test_spherical_needs_fewer_bits_than_the_paper_states(
     alpha: float, block: int
 ) -> None:

@@ -178,6 +178,8 @@ def test_run_from_another_folder_writes_its_results(
         "run.ckpt.references",
         "summary.csv",
         "time.json",
+        "traffic.pdf",
+        "traffic.png",
     }
     assert len(RunFolder(folder).read_rounds()) == 3
     assert not outcome.processes_left()

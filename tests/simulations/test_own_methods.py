@@ -89,25 +89,29 @@ def test_labels_keep_the_arguments_that_differ(specs):
     assert len(read_arguments([*flags, "--only", specs[0]]).runs) == 1
 
 
-def test_added_rows_get_a_line_for_each_compressor(simulate, tmp_path, monkeypatch):
-    simulate(f"tradeoff {TASK} --engine loopback --model logistic")
+@pytest.mark.parametrize(
+    ("selection", "first", "lines"),
+    [
+        ("--only uncompressed", 0, ["sign", "powersgd"]),
+        pytest.param("", 4, ["top-k", "sign", "powersgd"], marks=pytest.mark.ci),
+    ],
+)
+def test_added_rows_get_a_line_for_each_compressor(
+    selection, first, lines, simulate, tmp_path, monkeypatch
+):
+    simulate(f"tradeoff {TASK} --engine loopback --model logistic {selection}")
     specs = "sign()", "powersgd(rank=1, num_iterations=2)", "powersgd(rank=2) >> f16()"
     flags = " ".join(f"--uplink '{spec}'" for spec in specs)
     assert "Runs to execute: 3 " in simulate(f"--name a --resume {flags}")
     drawn = {}
     monkeypatch.setattr(tradeoff, "draw_tradeoff", lambda _, x, *__: drawn.update(x))
     tradeoff.write_tradeoff(tmp_path, read_summaries(tmp_path / "runs" / "a"))
-    assert list(drawn)[4:] == ["top-k", "sign", "powersgd"]
+    assert list(drawn)[first:] == lines
     labels = [point.label for point in drawn["powersgd"]]
     assert labels == [
         "rank=1, num_iterations=2",
         "powersgd(rank=2, num_iterations=1) >> f16()",
     ]
-
-
-def test_an_added_row_runs_after_a_selection(simulate):
-    simulate(f"tradeoff {TASK} --engine loopback --model logistic --only uncompressed")
-    assert "Runs to execute: 1 " in simulate("--name a --resume --uplink sign()")
 
 
 @pytest.mark.slow(minutes=1)

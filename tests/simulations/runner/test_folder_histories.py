@@ -37,7 +37,7 @@ STARTS = [
 ]
 CHANGES = [
     *(ROWS, "--strategy fedadam --server-lr 0.01", "--strategy fedadam"),
-    *("--uplink sign()", "--uplink auto --uplink none", OWN_ROWS),
+    *("--uplink sign()", "--uplink auto --uplink none"),
     *("--seeds 2", "--seed 2", "--num-rounds 1", "--lr 0.3"),
     *("--only strategy=fedavg", "--only strategy=fedavgm"),
 ]
@@ -143,10 +143,13 @@ class FolderHistory(RuleBasedStateMachine):
         self.commands.write_compressor(str(self.compressor), self.default)
         assert self.execute(f"--import {self.compressor.as_posix()}", failure)
 
-    @rule()
-    def edit_default(self):
+    @rule(failure=FAILURES)
+    def edit_default(self, failure):
+        if not any(ROOT.glob("strategy=*")):  # all combinations would be too many runs
+            self.execute(OWN_ROWS, None)
         self.default = round(self.default + 0.01, 2)
         self.commands.write_compressor(str(self.compressor), self.default)
+        assert self.execute("", failure)
 
     @rule()
     def edit_model(self):
@@ -203,9 +206,9 @@ class FolderHistory(RuleBasedStateMachine):
 @pytest.mark.parametrize(
     ("trains", "num_examples"),
     [
-        pytest.param(False, 5, id="written"),
+        pytest.param(False, 25, id="written", marks=pytest.mark.ci),
         pytest.param(False, 150, id="many", marks=pytest.mark.slow(minutes=2)),
-        pytest.param(True, 25, id="trained", marks=pytest.mark.slow(minutes=1)),
+        pytest.param(True, 25, id="trained", marks=pytest.mark.slow(minutes=2)),
     ],
 )
 @pytest.mark.timeout(1200)

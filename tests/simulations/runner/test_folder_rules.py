@@ -68,6 +68,10 @@ def count_rounds(root=ROOT):
     return {row.name: row.num_rounds for row in read_summaries(root)}
 
 
+def in_ci(*values):
+    return pytest.param(*values, marks=pytest.mark.ci)
+
+
 def list_labels(root=ROOT):
     return [row.name for row in read_summaries(root)]
 
@@ -168,7 +172,7 @@ def own_rows(commands):
     return ["part(fraction=0.5)", "part(fraction=0.25)"]
 
 
-@pytest.mark.parametrize("default", [0.9, 0.25])
+@pytest.mark.parametrize("default", [0.9, in_ci(0.25)])
 def test_an_edited_default_changes_no_label(default, commands, own_rows):
     commands.write_compressor(default=default)
     commands.resume()
@@ -185,7 +189,7 @@ def test_a_label_changes_only_when_its_run_is_repeated(commands, own_rows):
     assert list_labels(ROOT / "replaced/2") == own_rows[:1]
 
 
-@pytest.mark.parametrize("flags", ["--seeds 2", "--uplink part(fraction=0.5)"])
+@pytest.mark.parametrize("flags", ["--seeds 2", in_ci("--uplink part(fraction=0.5)")])
 def test_a_label_omits_a_default_that_would_mislead(flags, commands, own_rows):
     commands.write_compressor(default=0.9)
     commands.resume(flags)
@@ -193,7 +197,7 @@ def test_a_label_omits_a_default_that_would_mislead(flags, commands, own_rows):
 
 
 @pytest.mark.parametrize(
-    ("num_rounds", "label"), [(2, "part(fraction=0.5)"), (3, "part()")]
+    ("num_rounds", "label"), [(2, "part(fraction=0.5)"), in_ci(3, "part()")]
 )
 def test_a_single_run_brings_its_arguments_into_a_row(num_rounds, label, commands):
     commands.write_compressor()
@@ -214,7 +218,7 @@ def test_a_run_without_stored_arguments_keeps_its_label(commands, own_rows):
     assert read_names(ROOT)["part"] == "part(fraction=0.9)"
 
 
-@pytest.mark.parametrize("num_rounds", [2, 3, 10])
+@pytest.mark.parametrize("num_rounds", [in_ci(2), 3, in_ci(10)])
 def test_a_stopped_extension_can_be_shortened(num_rounds, commands):
     commands.start(ROWS)
     commands.before_round = crash_in_round(6)
@@ -244,7 +248,7 @@ def test_the_rounds_of_a_running_extension_count(commands):
     commands.resume("--num-rounds 4")
 
 
-@pytest.mark.parametrize("default", [0.5, 0.9])
+@pytest.mark.parametrize("default", [in_ci(0.5), 0.9])
 def test_an_import_replaces_one_with_its_file_name(default, commands, own_rows):
     os.chdir(shutil.copytree(Path.cwd(), "../copy"))
     commands.write_compressor(default=default)
@@ -256,7 +260,7 @@ def test_an_import_replaces_one_with_its_file_name(default, commands, own_rows):
     assert list_labels() == own_rows
 
 
-@pytest.mark.parametrize("suffix", [".py", ""])
+@pytest.mark.parametrize("suffix", [".py", in_ci("")])
 def test_a_missing_import_is_dropped_if_another_is_named(suffix, commands):
     commands.write_compressor()
     commands.start(f"--import part{suffix} {OWN_ROWS}")

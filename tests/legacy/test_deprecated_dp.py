@@ -62,7 +62,6 @@ def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
     assert (max(norms) > 1.0 + 1e-5) == lengthens
 
 
-@pytest.mark.ci
 def test_no_window_follows_the_secure_sum(caplog):
     ours = federate(num_rounds=2, wrap=wrap_with())
     assert ours.list_ways(2) == ["full", "full"]

@@ -427,7 +427,6 @@ def test_a_masked_message_that_arrives_twice_counts_once(kind):
     assert max(ours.measure_error(round_) for round_ in (2, 3)) < 0.011
 
 
-@pytest.mark.ci
 def test_clients_that_cannot_train_a_compressed_model_get_the_exact_one():
     inner = Recording(create_model())
 

@@ -191,7 +191,6 @@ def test_initial_model_and_properties_come_from_the_client():
     assert res.properties == {"index": 1, "a": 1}
 
 
-@pytest.mark.ci
 def test_a_custom_server_reads_results_and_passes_extra_arguments():
     class Averaging(FedAvg):
         def aggregate_fit(self, server_round, results, failures, *, mean):

@@ -86,7 +86,6 @@ def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
 
 
 @pytest.mark.usefixtures("_both_runtimes")
-@pytest.mark.ci
 def test_a_site_builds_the_initial_model_from_the_servers_spec(tmp_path):
     server = write_file(tmp_path / "wide", [0, 1, 2], width=64)
     site, sizes = write_file(tmp_path / "a", [1], width=64), {}

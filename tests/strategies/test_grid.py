@@ -129,7 +129,6 @@ def averaged(replies: Iterable[Message]) -> np.ndarray:
 
 @pytest.mark.parametrize("order", ["together", "in turn"])
 @pytest.mark.quick_cases("in turn")
-@pytest.mark.ci
 def test_clusters_of_clients_can_train_separate_models(order: str) -> None:
     loopback = LoopbackGrid(quadratic_app(), NUM_NODES)
     grid, nodes = CompressedGrid(loopback, "identity()"), loopback.node_ids

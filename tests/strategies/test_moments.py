@@ -160,7 +160,6 @@ def test_the_mean_includes_outliers_and_rarely_trained_weights() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("periods", [(1, 1), (1, 2), (2, 1)])
-@pytest.mark.ci
 def test_clients_may_order_their_parameters_differently(
     periods: tuple[int, int],
 ) -> None:

@@ -109,7 +109,6 @@ def test_error_target_holds_for_the_whole_message(growth: float, nmse: float) ->
         assert 0.7 * nmse < nmse_of(data, update) <= nmse
 
 
-@pytest.mark.ci
 def test_message_grows_only_to_the_largest_size() -> None:
     spec = "waterfill(bytes=5000, nmse=0.001, most=15000)"
     data, _ = ModelCodec(spec).encode(make_update(), {}, Rng(0))

@@ -386,7 +386,6 @@ class Blocks(FedAvg):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("settings", LOSSLESS)
-@pytest.mark.ci
 def test_each_round_may_train_other_arrays(settings) -> None:
     names = ("common", *(f"block{i}" for i in range(4)))
     plain, compressed = plain_and_compressed(

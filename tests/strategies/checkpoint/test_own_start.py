@@ -176,15 +176,10 @@ def read_done_rounds(caplog, flowers_log):
     return read
 
 
-def mark_stop(place, round_):
-    return pytest.param(place, round_, marks=() if round_ == 2 else pytest.mark.ci)
-
-
-@pytest.mark.parametrize(
-    ("place", "round_"),
-    [mark_stop(x, round_) for x in PLACES for round_ in range(1, NUM_ROUNDS + 1)],
-)
+@pytest.mark.parametrize("round_", range(1, NUM_ROUNDS + 1))
+@pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("name", STRATEGIES)
+@pytest.mark.quick_cases("one record-configure-2", "another key-end-2")
 def test_a_stopped_run_ends_like_plain_flower(
     name, place, round_, tmp_path, read_done_rounds
 ):
@@ -202,6 +197,7 @@ def test_a_stopped_run_ends_like_plain_flower(
 
 
 @pytest.mark.parametrize("name", ["one record", "two records"])
+@pytest.mark.quick_cases("one record")
 def test_a_run_can_be_resumed_in_and_after_every_round(name, tmp_path):
     path, grid = tmp_path / "run.ckpt", build_grid()
     for round_ in range(1, NUM_ROUNDS + 1):
@@ -265,6 +261,7 @@ class Personalizing(Distilling):
 
 
 @pytest.mark.parametrize(("first", "used"), [(1, "the initial"), (2, "an older")])
+@pytest.mark.quick_cases("1-the initial")
 def test_a_resume_warns_if_the_messages_shared_no_model(first, used, tmp_path):
     path, grid = tmp_path / "run.ckpt", build_grid()
     strategy = stop_at(Personalizing(evaluation="none"), "train", NUM_ROUNDS)

@@ -126,7 +126,6 @@ def test_run_that_stops_early_is_evaluated(evaluate_every: int) -> None:
     np.testing.assert_allclose(result.arrays["w"].numpy(), mean, rtol=1e-5)
 
 
-@pytest.mark.ci
 def test_nodes_with_different_periods_mix_when_both_are_due() -> None:
     periods = (1, 1, 2, 2)
     strategy = Consensus(MIXING, periods, train_periods=periods)

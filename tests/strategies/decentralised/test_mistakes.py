@@ -168,7 +168,6 @@ def test_metric_of_a_single_node_is_not_aggregated() -> None:
     assert "mine" not in result.evaluate_metrics_clientapp[3]
 
 
-@pytest.mark.ci
 def test_dead_node_listed_first_does_not_end_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

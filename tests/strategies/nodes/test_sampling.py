@@ -190,7 +190,6 @@ def named_action_app(mods: list[Mod]) -> ClientApp:
     return app
 
 
-@pytest.mark.ci
 def test_strategy_may_use_a_custom_message_type() -> None:
     options = {"fraction_train": 0.5, "fraction_evaluate": 0.0}
     models, samples = set(), []

@@ -139,7 +139,6 @@ def test_a_server_optimizer_keeps_its_target(requests):
     assert list_percents(requests) == [2.5] * 3
 
 
-@pytest.mark.ci
 def test_a_written_rule_beside_auto_keeps_its_target(requests):
     strategy = Compressed(InTurn(), "w: waterfill(ratio=0.01); *: auto", downlink=None)
     app = app_of(lambda arrays, _: {n: x + 0.01 * x[::-1] for n, x in arrays.items()})

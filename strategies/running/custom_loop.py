@@ -25,7 +25,7 @@ _COUNTS_AGAIN = (
 _NO_MODEL_ARGUMENT = (
     "Compressed: expected the model among the arguments of %s.start(), as an "
     "ArrayRecord, found none, so the run cannot continue from the trained model unless "
-    "the strategy keeps that model in an attribute; pass the model as initial_arrays"
+    "configure_train reads it from an attribute; pass the model as initial_arrays"
 )
 
 

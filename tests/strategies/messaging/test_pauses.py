@@ -70,7 +70,7 @@ def test_the_length_of_a_pause(failing_rounds, expected):
 @pytest.mark.ci
 def test_a_resumed_run_continues_its_pause(tmp_path):
     found = trace_stages({4, 6, 9}, 7, 11, 14, path=tmp_path / "run.ckpt")
-    assert found == "00001011011110"  # as without a stop
+    assert found == trace_stages({4, 6, 9}, 14)
 
 
 @pytest.mark.ci

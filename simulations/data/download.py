@@ -83,8 +83,6 @@ def _check_copy(file: RemoteFile, path: Path) -> None:
 
 
 def _compute_md5(path: Path) -> str:
+    create = partial(hashlib.md5, usedforsecurity=False)  # FIPS systems require this
     with path.open("rb") as file:
-        create = partial(
-            hashlib.md5, usedforsecurity=False
-        )  # FIPS systems require this
         return hashlib.file_digest(file, create).hexdigest()

@@ -150,8 +150,8 @@ def test_a_constant_metric_has_no_row_or_plot_unless_a_setting_moves_it(tmp_path
     assert "server accuracy" in table
     assert "server loss" not in table
     assert "server loss" in comparison.effects[PLAIN].metrics
-    plots = {path.name for path in tmp_path.glob("server-*")}
-    assert plots == {"server-accuracy.png", "server-accuracy.pdf"}
+    for pattern in "*.png", "*.pdf":
+        assert [path.stem for path in tmp_path.glob(pattern)] == ["server-accuracy"]
 
 
 @pytest.mark.parametrize("curve", [[1], [2, 1]])

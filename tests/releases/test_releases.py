@@ -59,6 +59,7 @@ RELEASES = {
     "e464188": ["message", "legacy"],
     "95796dc": ["message", "legacy"],
     "42b44e6": ["message", "legacy"],
+    "6bbe198": ["message", "legacy"],
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
@@ -205,6 +206,8 @@ def test_old_and_new_releases_train_together(
         mark_case("95796dc", "message", 50_000),
         mark_case("42b44e6", "legacy", None),
         mark_case("42b44e6", "message", 50_000),
+        mark_case("6bbe198", "legacy", None),
+        mark_case("6bbe198", "message", 50_000),
     ],
     indirect=["old"],
 )

@@ -47,6 +47,11 @@ MAX_ABSENCE = 10
 #: The size target of 1% is multiplied by the rounds between a client's updates, but at
 #: most by this number. A target of 4% still compresses the uplink 25-fold.
 MAX_COUNTED_ABSENCE = 4
+#: The size target of a small model, in bytes. Flower's own overhead would hide any
+#: further saving.
+SIZE_FLOOR = 4000
+#: The size floor asks for at most this fraction of a model's bytes.
+MAX_FLOOR_RATIO = 0.25
 #: "auto" is lossless for a model in float64 with at most so many entries.
 MAX_SMALL_ENTRIES = 32_768
 
@@ -88,6 +93,8 @@ class Protections(NamedTuple):
     max_encoded_bytes : float
         Limits a model's size times its recipients, if each is to have its own
         reference. Beyond it, the encodings take longer than their smaller deltas save.
+    size_floor : int
+        The bytes to which a small model's size targets rise; 0 for no such floor.
     """
 
     with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
@@ -105,6 +112,7 @@ class Protections(NamedTuple):
     start_factor: float = 1.0
     scales_with_absence: bool = False
     max_encoded_bytes: float = 64e6
+    size_floor: int = 0
 
 
 class Preset(SpecPair):
@@ -121,11 +129,11 @@ class Preset(SpecPair):
     def with_specs(self, uplink: str, downlink: str, **changes: Any) -> Preset:
         """Return the preset with other spec strings, and changes to its protections.
 
-        The bit limit, the floor and the scaling with absences were chosen for the
-        former uplink, and so end.
+        The bit limit, both floors and the scaling with absences were chosen for the
+        former spec strings, and so end.
         """
         kept = self.protections._replace(
-            max_bits=0.0, refinement_floor=None, scales_with_absence=False
+            max_bits=0.0, refinement_floor=None, scales_with_absence=False, size_floor=0
         )
         return Preset(uplink, downlink, **kept._asdict() | changes)
 
@@ -140,6 +148,7 @@ PRESETS = {
         DEFAULT_DOWNLINK,
         max_bits=DEFAULT_UPLINK_BITS,
         scales_with_absence=True,
+        size_floor=SIZE_FLOOR,
     ),
     "compact": Preset(
         "waterfill(ratio=steps(0.01, at=10, then=0.005), "

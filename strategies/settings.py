@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 ArraySelection: TypeAlias = str | int | Iterable[str | int]
 #: The default uplink under client-side clipping; it cannot lengthen an update.
 _CLIPPED_UPLINK = "*: topk(fraction=0.3)"
+#: A run that an earlier release has pickled keeps its downlink.
+_WITHOUT_SIZE_FLOOR = Preset(*defaults.PRESETS["default"])
 
 
 class _Default(str):
@@ -164,6 +166,9 @@ class Settings(_UsedAsGiven):
         What replaces a default downlink once the messages show control variates.
     secure_downlink : Scheduled, optional
         What replaces the downlink of ``preset="compact"`` under secure aggregation.
+    downlink_preset : Preset
+        What ``auto`` stands for in the downlink. The uplink's preset differs if the
+        uplink comes from another wrapper.
     auto_is_lossless : bool
         Whether these are the settings of `derive_small_settings`.
     auto_uplink, auto_downlink : bool
@@ -198,6 +203,7 @@ class Settings(_UsedAsGiven):
     variates_downlink: Scheduled | None = None
     secure_downlink: Scheduled | None = None
     auto_is_lossless: bool = False
+    downlink_preset: Preset = _WITHOUT_SIZE_FLOOR
 
     @staticmethod
     def parse(
@@ -337,6 +343,7 @@ def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
         is_clipped=is_clipped,
         variates_downlink=variates_downlink,
         secure_downlink=secure_downlink,
+        downlink_preset=preset,
     )
 
 

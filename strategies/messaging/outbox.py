@@ -116,13 +116,12 @@ class Outbox:
         state.overtake_requests(state.in_flight.list_set_aside(batch.messages))
 
         # Adapt both directions to what the app has shown so far.
-        for model in dict.fromkeys(pending.sent for pending in awaited):
+        models = list(dict.fromkeys(pending.sent for pending in awaited))
+        for model in models:
             state.follow_model(model)
         if state.settings.auto_is_lossless:
             self._explain_small_model(awaited[0].sent)
-        observed = state.precision.observe_model(awaited[0].sent, state.ledger)
-        targets = state.precision.plan_round(state.uplink, observed, round_)
-        state.downlink.configure(state.uplink.exact, observed)
+        targets = state.adapt_precision(models, round_)
         if purpose == "train":
             self._warn_of_written_specs(awaited[0].sent.layout, round_)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from flwr.app import ArrayRecord, Message
 
+from fl_lowrank.defaults import Preset
 from fl_lowrank.feedback_state.per_client import PerClientFeedbackState
 from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.feedback_state.update_statistics import NormLimit
@@ -20,6 +21,7 @@ from fl_lowrank.flower.model import Model
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.plan.costs import list_uncompressed
 from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire.payloads import Layout
 from fl_lowrank.wire.requests import REQUEST_KEY
 
 from .. import overrides
@@ -29,9 +31,13 @@ from ..ledger import Direction, Ledger, MessageContext
 from ..nodes.client_names import resolve_client_names
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
+from ..precision.downlink_setting import parse_downlink
 from ..precision.policy import PrecisionPolicy
+from ..precision.size_targets import has_size_floor, raise_size_targets
 from ..precision.small_models import classify_model, derive_small_settings
+from ..precision.targets import UplinkTargets
 from ..precision.uplink import Uplink
+from ..precision.widening import count_float_bytes
 from ..reporting.advice import Advice
 from ..reporting.value_sizes import measure_content
 from ..settings import Settings
@@ -146,11 +152,49 @@ class RunState:
         integers = {name for name, x in first.views.items() if x.dtype.kind != "f"}
         self.secure = self.secure._replace(integers=self.secure.integers | integers)
 
+    def _drop_integers(self, model: Model) -> Layout:
+        """Return a model's layout without integers, which may have become floats."""
+        return {n: x for n, x in model.layout.items() if n not in self.secure.integers}
+
+    def adapt_precision(self, models: Sequence[Model], round_: int) -> UplinkTargets:
+        """Configure the downlink for some models, and return their updates' targets.
+
+        The models share one spec string, so the largest decides on the size floor.
+        """
+        precision = self.precision
+        model_bytes = max(
+            count_float_bytes(self._drop_integers(model), precision.narrow_arrays)
+            for model in models
+        )
+        observed = precision.observe_model(models[0], self.ledger)
+        self.downlink.configure(self.uplink.exact, observed)
+        preset = self.settings.downlink_preset
+        if self.settings.has_default_downlink and preset.protections.size_floor:
+            raised = raise_size_targets(preset, model_bytes)
+            given = self.settings.arguments.downlink
+            specs = parse_downlink(given, self.settings.uplink, raised)
+            self.downlink.replace_setting(*specs)
+        self._note_size_floor(models[0], model_bytes)
+        return precision.plan_round(self.uplink, observed, round_, model_bytes)
+
+    def _note_size_floor(self, model: Model, model_bytes: int) -> None:
+        """Tell the log in which directions the size floor is active."""
+        if model_bytes == 0:  # a message without a model says nothing about the run
+            return
+        presets = dict[Direction, Preset]()
+        if self.uplink.is_default and not self.advice.is_secure:
+            presets["up"] = self.uplink.preset
+        if self.settings.has_default_downlink and self.downlink.compresses_model(model):
+            presets["down"] = self.settings.downlink_preset
+        self.advice.floored_directions = tuple(
+            direction
+            for direction, preset in presets.items()
+            if has_size_floor(preset, model_bytes) and not self.precision.has_variates
+        )
+
     def follow_model(self, model: Model) -> None:
         """Let ``auto`` be lossless or mean the preset, as the models so far require."""
-        layout = model.layout
-        if self.is_small_float64:  # integers that have become floats do not count
-            layout = {n: x for n, x in layout.items() if n not in self.secure.integers}
+        layout = self._drop_integers(model) if self.is_small_float64 else model.layout
         self.is_small_float64 = classify_model(layout, self.is_small_float64)
         if self.is_small_float64 and not self.settings.auto_is_lossless:
             self._use_settings(derive_small_settings(self.usual_settings))

@@ -112,11 +112,13 @@ class PrecisionPolicy:
             self.rate_controller.record_reply(answer)
 
     def plan_round(
-        self, uplink: Uplink, observed: Observations, round_: int
+        self, uplink: Uplink, observed: Observations, round_: int, model_bytes: int
     ) -> UplinkTargets:
         """Return the targets of a round's updates, and log why they are tight."""
         absence = self.mean_absence.compute_before(round_)
-        targets = choose_targets(uplink, observed, round_, absence)
+        if self.advice.is_secure:  # masked updates have no size target
+            model_bytes = 0
+        targets = choose_targets(uplink, observed, round_, absence, model_bytes)
         if targets.reason is Reason.VARIATES:
             self.advice.explain_variates()
         if targets.reason is Reason.REFACTORED:

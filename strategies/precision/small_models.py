@@ -65,6 +65,7 @@ def derive_small_settings(usual: Settings) -> Settings:
         uplink=uplink,
         downlink=downlink,
         variates_downlink=variates_downlink,
+        downlink_preset=preset,
         auto_is_lossless=True,
     )
 

@@ -15,6 +15,7 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from fl_lowrank.plan.rules import Reason
 
+from .size_targets import raise_size_targets
 from .uplink import Uplink
 
 _parse_cached = lru_cache(maxsize=8)(parse_scheduled)
@@ -49,11 +50,16 @@ class UplinkTargets:
 
 
 def choose_targets(
-    uplink: Uplink, observed: Observations, round_: int, mean_absence: int = 1
+    uplink: Uplink,
+    observed: Observations,
+    round_: int,
+    mean_absence: int = 1,
+    model_bytes: int = 0,
 ) -> UplinkTargets:
     """Choose a round's targets from the setting, and from what the app has shown.
 
     ``mean_absence`` is that of the last training round's clients, in rounds.
+    ``model_bytes`` decides on the size floor; see `raise_size_targets`.
     """
     preset, setting, reason = uplink.preset, uplink.codec, None
     if uplink.is_default and observed.has_variates:
@@ -61,11 +67,9 @@ def choose_targets(
         setting = uplink.with_preset(preset).codec
         if setting != uplink.codec:
             reason = Reason.VARIATES
-    if mean_absence > 1 and preset.protections.scales_with_absence:
-        # Only ``auto`` follows a preset, so written rules stay as they are.
-        usual = ModelCodec(_parse_cached(preset.uplink).at(round_))
-        larger = str(usual.with_scaled_ratios(mean_absence))
-        setting = uplink.with_preset(preset.with_specs(larger, preset.downlink)).codec
+    raised = raise_size_targets(preset, model_bytes, mean_absence)
+    if raised.uplink != preset.uplink:
+        setting = uplink.with_preset(raised).codec
 
     # These two changes also apply to a spec string that the user has written.
     spec = setting.at(round_)

@@ -9,6 +9,7 @@ from operator import attrgetter
 from statistics import fmean
 from typing import Any
 
+from fl_lowrank.defaults import MAX_FLOOR_RATIO, SIZE_FLOOR
 from fl_lowrank.downlink.precision import MIN_MODEL_BYTES
 from fl_lowrank.feedback import EF, named
 from fl_lowrank.flower.internals import log
@@ -108,6 +109,11 @@ _LARGE_VALUES = (
 #: Fewer bytes of values per message are below Flower's own overhead.
 _MIN_VALUE_BYTES = 1000
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
+_SIZE_FLOOR = (
+    "The model is small, so the default's size floor protects its accuracy: the size "
+    f"target rises to {SIZE_FLOOR:,} bytes, but at most to {MAX_FLOOR_RATIO:.0%} of "
+    "the model"
+)
 #: A direction with a lower compression ratio is explained.
 _MIN_RATIO = 5.0
 _DIRECTION_NAMES: dict[Direction, str] = {"up": "uplink", "down": "downlink"}
@@ -136,6 +142,8 @@ class Advice:
         The directions whose low ratio needs no table, for a small model in float64.
     is_secure : bool
         Whether the app uses Flower's secure aggregation.
+    floored_directions : tuple
+        The directions whose size target the size floor has raised.
     """
 
     who: str = "Compressed"
@@ -143,6 +151,7 @@ class Advice:
     suggests_replays: bool = False
     expected_low_ratios: tuple[Direction, ...] = ()
     is_secure: bool = False
+    floored_directions: tuple[Direction, ...] = ()
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
     _explained: set[Direction] = field(default_factory=set)
@@ -390,8 +399,11 @@ class Advice:
                 f"{ledger.compute_ratio(direction):.1f}x"
                 for direction in shown
             )
+            finding = ", and ".join(ratios)
+            if any(direction in self.floored_directions for direction in shown):
+                finding += f". {_SIZE_FLOOR}"
             table = format_array_table([row for rows in shown.values() for row in rows])
-            log(level, _LOW_RATIO, self.who, ", and ".join(ratios), table)
+            log(level, _LOW_RATIO, self.who, finding, table)
 
 
 def describe_small_model(lossless: Sequence[Direction], size: int) -> str:

@@ -1,0 +1,64 @@
+"""Raises a preset's size targets for a small model, and for rarely sampled clients.
+
+A SuperLink adds about 11 kB to each exchange. A message below a few kB therefore saves
+hardly any traffic, while its error costs a small model much accuracy.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+from fl_lowrank.defaults import MAX_FLOOR_RATIO, Preset
+from fl_lowrank.parsing.rules import trees_of
+from fl_lowrank.parsing.syntax import Call
+
+
+def raise_size_targets(
+    preset: Preset, model_bytes: int, mean_absence: int = 1
+) -> Preset:
+    """Return the preset with the ``ratio`` that its protections ask of each direction.
+
+    Only ``auto`` follows a preset, so written spec strings and rules stay as they are.
+
+    Parameters
+    ----------
+    preset : Preset
+        What ``auto`` stands for with the run's strategy and error feedback.
+    model_bytes : int
+        The size of all floating-point arrays of the model; 0 for no size floor.
+    mean_absence : int
+        The rounds between the updates of a client, which affect only the uplink.
+    """
+    protections = preset.protections
+    factor = mean_absence if protections.scales_with_absence else 1
+    floor = 0.0
+    if model_bytes > 0:
+        # Rounded, because every request carries the spec string.
+        floor = min(round(protections.size_floor / model_bytes, 6), MAX_FLOOR_RATIO)
+    if factor <= 1 and floor == 0.0:
+        return preset
+    return preset.with_specs(
+        _raise_ratio(preset.uplink, floor, factor),
+        _raise_ratio(preset.downlink, floor),
+        switched_on=_raise_ratio(protections.switched_on, floor),
+    )
+
+
+def has_size_floor(preset: Preset, model_bytes: int) -> bool:
+    """Return whether the size floor raises a preset's size targets for a model."""
+    return raise_size_targets(preset, model_bytes) != preset
+
+
+@lru_cache(maxsize=16)
+def _raise_ratio(spec: str, floor: float, factor: int = 1) -> str:
+    """Multiply a compressor's ``ratio``, or set it to ``floor`` if that is larger."""
+    ((_, call),) = trees_of(spec)
+    assert isinstance(call, Call)
+    settings: dict[str, Any] = dict(call.settings)
+    usual = settings.get("ratio")
+    if usual is None or (factor <= 1 and floor <= usual):
+        return spec
+    settings["ratio"] = max(factor * usual, floor)
+    return str(replace(call, settings=tuple(settings.items())))

@@ -73,6 +73,7 @@ _MODULES = {
 _CONSTANTS = {
     "waterfill": [("fl_lowrank.plan.values", "MAX_MODEL_NMSE")],
     "small model": [("fl_lowrank.defaults", "MAX_SMALL_ENTRIES")],
+    "size floor": [("fl_lowrank.defaults", "MAX_FLOOR_RATIO")],
     "absence": [("fl_lowrank.defaults", "MAX_ABSENCE")],
     "downlink step": [
         (_DOWNLINK, name)
@@ -195,6 +196,7 @@ def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
             values["max_encoded_bytes"] = f"{limit:g}"
     if settings.has_default_downlink:
         values["is_strict"] = uplink.preset.protections.is_strict
+    values["size_floor"] = _get_size_floor(settings, setup)
     if setup.is_secure:
         values["window_nmse"] = uplink.preset.protections.window_nmse
     if setup.observed.has_variates:
@@ -213,6 +215,15 @@ def _resolve_targets(settings: Settings, setup: Setup) -> dict[str, object]:
     return values
 
 
+def _get_size_floor(settings: Settings, setup: Setup) -> int:
+    """Return the size floor that a run would get for a small model; 0 for none."""
+    assert settings.uplink is not None
+    has_auto = settings.uplink.is_default or settings.has_default_downlink
+    if not has_auto or setup.observed.has_variates:
+        return 0
+    return settings.uplink.preset.protections.size_floor
+
+
 def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
     """Return the keys of `_MODULES` and `_CONSTANTS` that can act in a run."""
     uplink, observed = settings.uplink, setup.observed
@@ -226,6 +237,7 @@ def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
         "waterfill": any(codec.shared_compressor is not None for codec in codecs),
         "shared step": uplink.has_shared_step and not settings.is_private,
         "small model": setup.is_small_float64,
+        "size floor": _get_size_floor(settings, setup) > 0,
         "secure sum": setup.is_secure,
         "bit limit": any(x.max_bits for x in targets),
         "absence": setup.has_absences and any(x.absence_nmse for x in targets),

@@ -1,7 +1,7 @@
 """Small models on tables whose columns are unscaled or strongly correlated.
 
 On such tables, an error that is tiny against the norm of the weights can change most
-predictions. The scikit-learn models are in float64, and the network is in float32.
+predictions. The scikit-learn models are in float64, and the networks are in float32.
 """
 
 from __future__ import annotations
@@ -146,16 +146,17 @@ FLOAT64_TASKS = {
     ),
     "cancer": _define_task(draw_cancer, _LOGISTIC),
 }
+_NETWORK = replace(
+    _SITES,
+    optimizer=adam(1e-3),
+    num_rounds=14,
+    local_steps=50,
+    batch_size=64,
+    evaluated_rounds=4,
+    load=partial(split_table, draw_amounts, torch.float32),
+)
 FLOAT32_TASKS = {
-    "amounts_small": replace(
-        _SITES,
-        model=partial(build_mlp, 124, 32, 9),
-        optimizer=adam(1e-3),
-        num_rounds=14,
-        local_steps=50,
-        batch_size=64,
-        evaluated_rounds=4,
-        load=partial(split_table, draw_amounts, torch.float32),
-    )
+    "amounts_small": replace(_NETWORK, model=partial(build_mlp, 124, 32, 9)),
+    "amounts-256-128": replace(_NETWORK, model=partial(build_mlp, 124, 256, 128, 9)),
 }
 TASKS = FLOAT64_TASKS | FLOAT32_TASKS

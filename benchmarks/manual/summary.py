@@ -170,7 +170,8 @@ def summarize_results(results: Mapping[str, Results]) -> str:
         ),
         _describe_default(
             results["tables"],
-            link("Unstandardized tabular data", "models-on-tables") + ": an MLP",
+            link("Unstandardized tabular data", "models-on-tables")
+            + ": MLPs on a synthetic table",
             tables.FLOAT32_TASKS,
         ),
         _describe_secure(
@@ -265,7 +266,7 @@ def summarize_main_costs(results: Mapping[str, Results]) -> str:
     )
     return (
         f"- The default's {_link('worst measured loss', _LOSSES)} is "
-        f"**{worst:.2f} points**, on unstandardized tabular data.\n"
+        f"**{worst:.2f} points**, on a synthetic table with unscaled columns.\n"
         f"- With brief local training, a run takes **{brief} times** the uncompressed "
         f"{_link('CPU time', 'accuracy-and-traffic')}; `niid-bench` takes "
         f"{own / plain:.2f} times as long.\n"

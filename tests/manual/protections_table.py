@@ -43,6 +43,11 @@ def _format_floor(preset):
     return "with the bit limit" if preset.protections.max_bits else "no"
 
 
+def _format_size_floor(preset):
+    size = preset.protections.size_floor
+    return f"{size:,}" if size else "none"
+
+
 _OPTIMIZER = "With a [server optimizer](#server-optimizers)"
 _VARIATES = "With [control variates](#control-variates)"
 _UNCHANGED = "Not adjusted."
@@ -77,6 +82,12 @@ _ERROR_TARGETS = (
     ),
 )
 _UPLINK = (
+    (
+        "[Size floor](#the-size-floor): a small model's size target in bytes, also on "
+        "the downlink",
+        _format_size_floor,
+        _UNCHANGED,
+    ),
     (
         "The largest factor on the size target, if [clients train rarely]"
         "(#sampled-clients)",

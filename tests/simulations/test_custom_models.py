@@ -157,13 +157,26 @@ class Squeezing(nn.Linear):
 @pytest.mark.parametrize(
     ("build", "dtype"),
     [
-        (lambda: Checkpointed(nn.Linear(2, 8), nn.Linear(8, 2)), torch.float32),
-        (lambda: torch.jit.script(nn.BatchNorm1d(2)), torch.float32),
-        (lambda: Squeezing(2, 2), torch.float32),
-        (lambda: nn.EmbeddingBag(2, 2, sparse=True), torch.int64),
+        pytest.param(
+            lambda: Checkpointed(nn.Linear(2, 8), nn.Linear(8, 2)),
+            torch.float32,
+            id="checkpointed",
+        ),
+        pytest.param(
+            lambda: torch.jit.script(nn.BatchNorm1d(2)),
+            torch.float32,
+            id="scripted",
+            marks=pytest.mark.skipif(
+                not hasattr(torch.jit, "script"), reason="PyTorch has no TorchScript"
+            ),
+        ),
+        pytest.param(lambda: Squeezing(2, 2), torch.float32, id="squeezing"),
+        pytest.param(
+            lambda: nn.EmbeddingBag(2, 2, sparse=True), torch.int64, id="sparse"
+        ),
     ],
 )
-@pytest.mark.quick_cases("<lambda>-dtype2", "<lambda>-dtype3")
+@pytest.mark.quick_cases("squeezing", "sparse")
 def test_a_model_that_passes_one_batch_does_not_fail_later(build, dtype):
     model, y = build(), torch.arange(17) % 2
     x = torch.stack([y, y], dim=1).to(dtype)

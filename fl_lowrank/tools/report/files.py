@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import pickle
 import re
 import warnings
 import zipfile
@@ -32,6 +33,9 @@ _SAFE_GLOBALS: list[Any] = [
       for path in (PurePosixPath, PureWindowsPath)
       for module in ("pathlib", "pathlib._local")),
 ]  # fmt: skip
+#: The pickled magic number near the start of a file in PyTorch's old format.
+_OLD_FORMAT = bytes.fromhex("8a0a6cfc9c46f9206aa85019")
+_PICKLED_OBJECT = re.compile(r"GLOBAL (\S+)|got <class '(\S+)'>")
 
 
 def read_tensors(path: str | Path) -> dict[str, Tensor]:
@@ -110,6 +114,14 @@ def _load(path: Path) -> object:
         msg = f"report: cannot open {str(path)!r}: {error.strerror or error}"
         raise InputError(msg) from error
     except Exception as error:  # a corrupted file can raise any exception
+        if _is_refused_format(path, error):
+            msg = (
+                f"report: cannot read {str(path)!r} safely: it has PyTorch's old "
+                f"format, which PyTorch {torch.__version__} loads only by running its "
+                "code. If you trust the file, convert it with "
+                'torch.save(torch.load(path, weights_only=False), "model.pt")'
+            )
+            raise InputError(msg) from error
         msg = (
             f"report: cannot read {str(path)!r} safely: {_reason(error)}; save only "
             'the tensors, with torch.save(model.state_dict(), "model.pt") or '
@@ -118,10 +130,18 @@ def _load(path: Path) -> object:
         raise InputError(msg) from error
 
 
+def _is_refused_format(path: Path, error: Exception) -> bool:
+    """Return whether PyTorch has refused its old format, as it does from 2.16 on."""
+    if not isinstance(error, pickle.UnpicklingError):
+        return False
+    with path.open("rb") as file:
+        return _OLD_FORMAT in file.read(32) and not _PICKLED_OBJECT.search(str(error))
+
+
 def _reason(error: Exception) -> str:
     """Summarize why loading a file failed."""
     text = str(error)
-    if found := re.search(r"GLOBAL (\S+)|got <class '(\S+)'>", text):
+    if found := _PICKLED_OBJECT.search(text):
         return (
             f"it contains a pickled {found[1] or found[2]} object, which could "
             "execute code"

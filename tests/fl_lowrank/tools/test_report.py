@@ -477,7 +477,6 @@ def test_pickled_module_is_rejected_with_advice(tmp_path: Path) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(2, 2))
     torch.save(model, tmp_path / "new.pt")
     torch.save({"model": model}, tmp_path / "inside.pt")
-    torch.save(model, tmp_path / "old.pt", _use_new_zipfile_serialization=False)
     for path in tmp_path.iterdir():
         with pytest.raises(InputError) as caught:
             read_model(path)
@@ -486,6 +485,21 @@ def test_pickled_module_is_rejected_with_advice(tmp_path: Path) -> None:
         assert "torch.save(model.state_dict()" in text
         assert len(text) < 400
         assert "\x1b" not in text
+
+
+def test_the_old_format_is_read_safely_or_named(tmp_path: Path) -> None:
+    path, layer = tmp_path / "old.pt", torch.nn.Linear(2, 2)
+    is_refused = torch.__version__ >= "2.16"
+    torch.save(layer, path, _use_new_zipfile_serialization=False)
+    reason = "PyTorch's old format" if is_refused else "a pickled torch.nn.modules"
+    with pytest.raises(InputError, match=reason):
+        read_model(path)
+    torch.save(layer.state_dict(), path, _use_new_zipfile_serialization=False)
+    if is_refused:
+        with pytest.raises(InputError, match=r"old format.*If you trust the file"):
+            read_model(path)
+        torch.save(torch.load(path, weights_only=False), path)
+    assert torch.equal(read_tensors(path)["weight"], layer.weight)
 
 
 class Trap:
@@ -504,7 +518,8 @@ def test_nothing_in_a_file_is_executed(tmp_path: Path) -> None:
     (tmp_path / "b.pt").write_bytes(pickle.dumps(Trap(sprung)))
     np.save(tmp_path / "c.npy", np.array([Trap(sprung)]), allow_pickle=True)
     (tmp_path / "d.npy").write_bytes(pickle.dumps(Trap(sprung)))
-    for name in ("a.pt", "b.pt", "c.npy", "d.npy"):
+    torch.save(Trap(sprung), tmp_path / "e.pt", _use_new_zipfile_serialization=False)
+    for name in ("a.pt", "b.pt", "c.npy", "d.npy", "e.pt"):
         with pytest.raises(InputError, match=r"cannot read .* safely"):
             read_tensors(tmp_path / name)
     assert not sprung.exists()

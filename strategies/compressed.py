@@ -31,6 +31,7 @@ from .aggregation.round import Round
 from .attributes import ForwardedAttributes
 from .grid import is_compressed_grid
 from .inner import traits
+from .inner.held import OutermostWrapper, unwrap_strategies
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose, rebuild_metrics
 from .nodes.coalescing import with_coalescing
@@ -74,6 +75,10 @@ _NO_GRID = (
     "found none, so %s. Pass the Grid as an argument, or leave the strategy unwrapped "
     "and give it CompressedGrid(grid)"
 )
+_UNPROTECTED = (
+    ", and the wrapper cannot support differential privacy: the noise of the held "
+    "strategy is not rescaled if replies are missing"
+)
 _BYPASSED = (
     "Compressed: %(name)s was replaced on the wrapper, but %(inner)s has its own "
     "start(), which never calls the wrapper's methods; replace "
@@ -107,7 +112,7 @@ def _unless_inner_has_loop(start: _Start) -> _Start:
     return cast(_Start, dispatch)
 
 
-class Compressed(ForwardedAttributes, Strategy):
+class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
     """Wrap a Flower strategy so that updates and the global model are compressed.
 
     With the Message API (``flwr.serverapp.strategy``), add ``mods=[CompressionMod()]``
@@ -328,9 +333,7 @@ class Compressed(ForwardedAttributes, Strategy):
         replays: bool | str = AUTO,
     ) -> None:
         traits.check_is_strategy(inner)
-        if any(
-            isinstance(layer, Compressed) for layer in traits.unwrap_strategies(inner)
-        ):
+        if any(isinstance(layer, Compressed) for layer in unwrap_strategies(inner)):
             msg = (
                 "Compressed: the inner strategy is compressed already; use a single "
                 "Compressed(...) with all settings, as the outermost wrapper"
@@ -690,13 +693,14 @@ class Compressed(ForwardedAttributes, Strategy):
             "resume=": settings.resume,
             "moments=": settings.moments,
             "max_norm=": has_written_norm and settings.max_norm is not None,
-            "differential privacy": settings.is_private,
+            "differential privacy": traits.is_or_wraps(self.inner, traits.PRIVATE),
         }
         if needed := " and ".join(name for name, x in needs_run.items() if x):
             raise ProtocolError(template % f"the wrapper cannot support {needed}")
         if not self._has_warned_of_no_run:
             self._has_warned_of_no_run = True
-            log(WARNING, template, "nothing is compressed")
+            lost = _UNPROTECTED if settings.is_private else ""
+            log(WARNING, template, f"nothing is compressed{lost}")
 
     def _configure_messages(
         self,

@@ -301,7 +301,7 @@ class Settings(_UsedAsGiven):
 
 def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
     """Derive what a run uses from its arguments, and its strategy if that is known."""
-    is_clipped = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
+    is_clipped = traits.may_aggregate_with(strategy, traits.CLIPPED_BY_CLIENTS)
     safe_uplink = None
     if is_clipped and isinstance(given.uplink, str):
         safe_uplink = resolve_auto(given.uplink, _CLIPPED_UPLINK)
@@ -337,7 +337,7 @@ def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
         has_default_downlink=variates_downlink is not None,
         has_server_optimizer=traits.has_server_optimizer(strategy),
         has_adaptive_optimizer=traits.has_adaptive_optimizer(strategy),
-        is_private=traits.is_or_wraps(strategy, traits.PRIVATE),
+        is_private=traits.may_aggregate_with(strategy, traits.PRIVATE),
         has_clipping_defaults=drops_residual or safe_uplink is not None,
         preset_name=preset_name,
         is_clipped=is_clipped,

@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import Strategy
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.strategies.inner.traits import (
     CLIPPED_BY_CLIENTS,
-    is_or_wraps,
+    may_aggregate_with,
     overrides_start,
 )
 
@@ -43,7 +43,7 @@ def build_custom_strategy(settings: Settings, sampling: Mapping[str, Any]) -> St
                 "expected a flwr.serverapp.strategy.Strategy as result, found "
                 f"{type(strategy).__name__}."
             )
-        if is_or_wraps(strategy, CLIPPED_BY_CLIENTS):
+        if may_aggregate_with(strategy, CLIPPED_BY_CLIENTS):
             raise SimulationError(
                 "the strategy relies on client-side clipping, but this app's clients "
                 "do not clip; use Flower's server-side clipping, such as "

@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 
 from fl_lowrank.rng import stream
-from fl_lowrank.strategies.inner.traits import PRIVATE, is_or_wraps
+from fl_lowrank.strategies.inner.traits import PRIVATE, may_aggregate_with
 
 from ..common.seeding import seed_generators
 from .annealed import Annealed
@@ -35,7 +35,7 @@ class Seeded(Annealed):
     def summary(self) -> None:
         """Log the settings, and warn that seeded noise protects no data."""
         super().summary()
-        if is_or_wraps(self.inner, PRIVATE):
+        if may_aggregate_with(self.inner, PRIVATE):
             logger.warning(_NOT_PRIVATE)
 
     def configure_train(

@@ -12,7 +12,8 @@ from flwr.serverapp.strategy import Strategy
 
 from ..incoming.checks import find_minority
 from ..incoming.matching import metrics_structure
-from ..inner.traits import PRIVATE, unwrap_strategies
+from ..inner.held import unwrap_strategies
+from ..inner.traits import PRIVATE, list_aggregators
 
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]
 
@@ -82,7 +83,7 @@ def calibrate_dp_noise(strategy: Strategy, count: int) -> Iterator[None]:
     """
     changed = [
         (layer, layer.num_sampled_clients)
-        for layer in unwrap_strategies(strategy)
+        for layer in list_aggregators(strategy)
         if isinstance(layer, PRIVATE)
         and getattr(layer, "accountant", None) is None
         and layer.num_sampled_clients > count > 0

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from inspect import getattr_static
 
 from ..nodes.waiting import ForwardingGrid
-from .traits import unwrap_strategies
+from .held import unwrap_strategies
 
 #: The methods through which a strategy chooses recipients or their models.
 _CHOOSING_METHODS = (

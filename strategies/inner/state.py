@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from copy import copy
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from inspect import isroutine
 from itertools import chain, repeat
 from logging import WARNING, Logger
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
+from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import Strategy
 from torch.optim.lr_scheduler import LRScheduler
 
 from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.conversions import snapshot
 from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.serialization import is_serializable, pack, unpack
 
+from .held import find_held_strategies, unwrap_strategies
 from .plain_values import from_plain, to_plain
 from .round_hook import RoundHook
-from .traits import unwrap_strategies
 
 #: Objects that are saved through their ``state_dict``.
 _STATEFUL = (torch.nn.Module, torch.optim.Optimizer, LRScheduler)
@@ -30,6 +34,8 @@ _STATEFUL = (torch.nn.Module, torch.optim.Optimizer, LRScheduler)
 _STATE_DICT = "__state_dict__"
 #: Key that lists the attributes that could not be saved.
 _UNSAVED = "__unsaved__"
+#: Key of the held strategies' attributes by path, among those of the outermost one.
+_HELD = "__held__"
 #: Objects that cannot be saved, but have no state that changes in a run.
 _CONSTANT = (type, partial, Enum, PurePath, Logger, np.dtype, torch.device, torch.dtype)
 _NOT_SAVED = (
@@ -40,16 +46,36 @@ _NOT_RESTORED = (
     "Compressed: the checkpoint holds the state of %s.%s, but the strategy has no such "
     "module, optimizer or scheduler yet, so that state is lost; create it in __init__"
 )
+_NOT_HELD = (
+    "Compressed: the checkpoint holds the state of %s, but there is no such strategy "
+    "yet, so that state is lost; create the strategy in __init__"
+)
+
+
+@dataclass(frozen=True)
+class _Link:
+    """Stands for a strategy that is saved by itself, in an attribute that refers to it.
+
+    A link counts as a setting, but cannot be saved. A resume therefore warns if the
+    attribute has come to refer to another strategy.
+    """
+
+    path: str
+
+
+#: The link for each saved strategy, by the strategy's ``id``.
+_Links: TypeAlias = Mapping[int, _Link]
 
 
 class InnerState:
-    """Saves and restores the attributes of a strategy and of the strategies it wraps.
+    """Saves and restores the attributes of a strategy, and of those it wraps or holds.
 
     An attribute is saved if it holds arrays (server momentum, the current model) or
     Flower's records, a plain value that has changed since the start (an adaptive
     clipping norm), or a PyTorch module, optimizer or learning rate scheduler. Frozen
     parameters of a module, settings and functions are not saved: the resuming strategy
-    provides them. Any other attribute is named in a warning on resume.
+    provides them. Any other attribute is named in a warning on resume. A held strategy
+    is saved under the path that it had at the start.
 
     A custom loop writes its checkpoint within a round, and a resume repeats that round.
     The checkpoint then holds the attributes from before that round's call of
@@ -70,6 +96,8 @@ class InnerState:
     _before_configuring: list[list[Any]] | None = None
     #: The state before the round whose messages have been sent, until that round ends.
     _before_round: list[list[Any]] | None = None
+    #: The path, the object and the initial values of each held strategy.
+    _held: Sequence[tuple[str, object, dict[str, Any]]] = ()
 
     def __init__(self, strategy: Strategy | None) -> None:
         self._layers = list(unwrap_strategies(strategy))
@@ -84,11 +112,21 @@ class InnerState:
 
     def record_initial_values(self) -> None:
         """Take the present plain values for those that a resuming strategy provides."""
-        self._first = [_record_initial_values(layer) for layer in self._layers]
+        held = find_held_strategies(self._layers[0]) if self._layers else {}
+        self._held = [(path, strategy, {}) for path, strategy in held.items()]
+        links = self._list_links()
+        self._first = [_record_initial_values(layer, links) for layer in self._layers]
+        for _, strategy, first in self._held:
+            first.update(_record_initial_values(strategy, links))
+
+    def _list_links(self) -> _Links:
+        paths = {id(x): "strategy." * depth for depth, x in enumerate(self._layers)}
+        paths |= {id(strategy): path for path, strategy, _ in self._held}
+        return {key: _Link(path) for key, path in paths.items()}
 
     def record_configuring(self) -> None:
         """Copy the state, since ``configure_train`` is about to run."""
-        self._before_configuring = unpack(b"".join(pack(self._read_state())))
+        self._before_configuring = _copy_plain(self._read_state())
 
     def record_training(self, *, is_new_round: bool) -> None:
         """Note that training messages are being sent."""
@@ -109,10 +147,17 @@ class InnerState:
         return self._before_round or self._before_configuring or self._read_state()
 
     def _read_state(self) -> list[list[Any]]:
-        return [
-            [type(layer).__name__, _save_attributes(layer, first)]
+        links = self._list_links()
+        state: list[list[Any]] = [
+            [type(layer).__name__, _save_attributes(layer, first, links)]
             for layer, first in zip(self._layers, self._first, strict=True)
         ]
+        if self._held:
+            state[0][1][_HELD] = {
+                path: _save_attributes(strategy, first, links)
+                for path, strategy, first in self._held
+            }
+        return state
 
     def load_state_dict(self, plain: list[list[Any]]) -> None:
         """Restore the attributes that `state_dict` returned.
@@ -129,37 +174,78 @@ class InnerState:
                 f", found {' around '.join(present)}; resume with the same strategy"
             )
             raise SettingError(msg)
+        links = self._list_links()
         for layer, (_, values) in zip(self._layers, plain, strict=True):
-            _restore_attributes(layer, values)
+            _restore_attributes(layer, values, links)
+        if plain:
+            self._restore_held(plain[0][1].get(_HELD, {}), links)
+
+    def _restore_held(self, saved: Mapping[str, dict[str, Any]], links: _Links) -> None:
+        """Restore the held strategies, and warn of the paths that either side lacks."""
+        held = {path: strategy for path, strategy, _ in self._held}
+        for path, strategy in held.items():
+            if path in saved:
+                _restore_attributes(strategy, saved[path], links)
+        for text, paths in (
+            (_NOT_SAVED, held.keys() - saved.keys()),
+            (_NOT_HELD, saved.keys() - held.keys()),
+        ):
+            if paths:
+                names = (f"{self._names[0]}.{path}" for path in sorted(paths))
+                log(WARNING, text, ", ".join(names))
 
     @property
     def _names(self) -> list[str]:
         return [type(layer).__name__ for layer in self._layers]
 
 
-def _list_attributes(strategy: object) -> dict[str, Any]:
+def _copy_plain(value: Any) -> Any:
+    """Copy a plain value one array at a time, which needs little further RAM."""
+    if isinstance(value, dict):
+        return {key: _copy_plain(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_copy_plain(item) for item in value]
+    if isinstance(value, int | float | str | None):
+        return value
+    if isinstance(value, ArrayRecord):
+        return snapshot(value)
+    return unpack(b"".join(pack(value)))
+
+
+def _list_attributes(strategy: object, links: _Links) -> dict[str, Any]:
     """Return a strategy's attributes, except our hook and the strategy it wraps."""
     wrapped = {id(layer) for layer in unwrap_strategies(strategy)}
     return {
-        name: value
+        name: _insert_links(value, links)
         for name, value in vars(strategy).items()
         if id(value) not in wrapped and not isinstance(value, RoundHook)
     }
 
 
-def _record_initial_values(strategy: object) -> dict[str, Any]:
+def _insert_links(value: Any, links: _Links) -> Any:
+    """Replace the saved strategies in an attribute, also in a list, tuple or dict."""
+    if isinstance(value, list | tuple | dict):
+        items = [*chain(*value.items())] if isinstance(value, dict) else value
+        if any(id(item) in links for item in items):
+            return [links.get(id(item), item) for item in items]
+    return links.get(id(value), value)
+
+
+def _record_initial_values(strategy: object, links: _Links) -> dict[str, Any]:
     """Return the attributes that need no saving while they stay as they are."""
     return {
         name: to_plain(value)  # a copy, because a list may grow in place
-        for name, value in _list_attributes(strategy).items()
+        for name, value in _list_attributes(strategy, links).items()
         if _is_setting(value)
     }
 
 
-def _save_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, Any]:
+def _save_attributes(
+    strategy: object, initial: dict[str, Any], links: _Links
+) -> dict[str, Any]:
     """Return the attributes that differ from the ``initial`` ones, in plain form."""
     saved, unsaved = dict[str, Any](), list[str]()
-    for name, value in _list_attributes(strategy).items():
+    for name, value in _list_attributes(strategy, links).items():
         if isinstance(value, _STATEFUL):
             plain = {_STATE_DICT: to_plain(_state_dict(value))}
         else:
@@ -175,14 +261,14 @@ def _save_attributes(strategy: object, initial: dict[str, Any]) -> dict[str, Any
     return saved
 
 
-def _restore_attributes(strategy: object, saved: dict[str, Any]) -> None:
+def _restore_attributes(strategy: object, saved: dict[str, Any], links: _Links) -> None:
     """Restore the saved attributes, and warn of state that the checkpoint lacks."""
     lost = set(saved.get(_UNSAVED, ()))
     # Earlier releases saved fewer types, and did not list what they left out.
-    attributes = _list_attributes(strategy).items()
+    attributes = _list_attributes(strategy, links).items()
     lost |= {n for n, value in attributes if n not in saved and not _is_setting(value)}
     for name, plain in saved.items():
-        if name != _UNSAVED:
+        if name not in (_UNSAVED, _HELD):
             _restore_attribute(strategy, name, from_plain(plain))
     if lost:
         names = ", ".join(f"{type(strategy).__name__}.{name}" for name in sorted(lost))
@@ -243,4 +329,4 @@ def _is_setting(value: object) -> bool:
     if isinstance(value, list | tuple):
         return all(map(_is_setting, value))
     is_scalar = isinstance(value, bool | int | float | str | np.generic | None)
-    return is_scalar or isinstance(value, _CONSTANT) or isroutine(value)
+    return is_scalar or isinstance(value, (*_CONSTANT, _Link)) or isroutine(value)

@@ -28,6 +28,7 @@ from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.types import Compressor
 
 from ..diloco import DiLoCo
+from .held import find_held_strategies, unwrap_strategies
 
 #: Aggregation methods that use only the weighted mean. They are compared by identity,
 #: because Krum, FedMedian and QFedAvg are subclasses of FedAvg.
@@ -59,8 +60,6 @@ PRIVATE = (*CLIPPED_BY_CLIENTS, *CLIPPING)
 _SAFE_COMPRESSORS = (
     'compressors that do not increase the norm, such as uplink="*: topk(fraction=0.3)"'
 )
-#: More wrappers than any app nests. A mock has a further ``strategy`` at every depth.
-_MAX_LAYERS = 32
 
 #: Name of the method with which Flower's strategies validate replies.
 _VALIDATION_METHOD = "_check_and_log_replies"
@@ -130,7 +129,7 @@ def _is_positive(strategy: object, attribute: str) -> bool:
     return isinstance(value, int | float) and value > 0
 
 
-def overrides_start(strategy: Strategy) -> bool:
+def overrides_start(strategy: object) -> bool:
     """Return whether the strategy overrides ``start``."""
     start = getattr(type(strategy), "start", Strategy.start)  # a mock's class has none
     return not is_legacy(strategy) and start is not Strategy.start
@@ -197,8 +196,8 @@ def check_individual_updates(name: str, feedback: Feedback) -> None:
 def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) -> None:
     """Check that compression preserves client-side clipping for differential privacy.
 
-    The deprecated wrappers pass, because releases before 0.14 accepted any setting with
-    them. Such a run warns when it sends its first model.
+    Held and deprecated wrappers pass, because earlier releases accepted any setting
+    with them. Such a run warns when it sends its first model.
 
     Raises
     ------
@@ -206,7 +205,7 @@ def check_clipping(strategy: Strategy, feedback: Feedback, codec: ModelCodec) ->
         If a decoded update could have a larger norm than the clipped one: error
         feedback adds the residual, and some compressors increase the norm.
     """
-    names = _list_flower_classes(strategy)
+    names = _list_flower_classes(unwrap_strategies(strategy))
     if not any(kind.__name__ in names for kind in CLIPPED_BY_CLIENTS):
         return
     if (unsafe := describe_unsafe_settings(feedback, [codec])) is not None:
@@ -260,6 +259,28 @@ def check_moments(strategy: Strategy, *, linear: bool) -> None:
     if reason:
         msg = f"Compressed: moments cannot be exchanged: {reason}; omit moments="
         raise SettingError(msg)
+
+
+def list_lost_guarantees(
+    strategy: object, *, linear: bool, has_moments: bool, is_saved: bool
+) -> Iterator[str]:
+    """Say which settings void the differential privacy of a held wrapper, and why.
+
+    These settings raise `SettingError` with a wrapper in the attribute ``strategy``.
+    """
+    if linear and may_aggregate_with(strategy, CLIPPING):
+        yield (
+            "the strategy clips individual updates, but linear=True passes it only "
+            "their mean; omit linear="
+        )
+    if has_moments and may_aggregate_with(strategy, PRIVATE):
+        yield "moments are neither clipped nor given noise; omit moments="
+    attributes = (getattr(x, "__dict__", {}) for x in list_aggregators(strategy))
+    if is_saved and any(x.get("accountant") is not None for x in attributes):
+        yield (
+            "a resume forgets the budget that the privacy accountant has spent; remove "
+            "checkpoint= and resume=, or accountant="
+        )
 
 
 def weight_key(strategy: object) -> str:
@@ -323,26 +344,36 @@ def uses_default_metric_aggregation(strategy: Strategy) -> bool:
 
 def is_or_wraps(strategy: object, kinds: tuple[type, ...]) -> bool:
     """Return whether a strategy, or one that it wraps, counts as a class of Flower."""
-    names = _list_flower_classes(strategy)
+    return _has_kind(unwrap_strategies(strategy), kinds)
+
+
+def may_aggregate_with(strategy: object, kinds: tuple[type, ...]) -> bool:
+    """Return whether a strategy is, wraps or may use one of some classes of Flower."""
+    return _has_kind(list_aggregators(strategy), kinds)
+
+
+def list_aggregators(strategy: object) -> list[object]:
+    """Return the layers of a strategy, and the held strategies that may get replies.
+
+    A linear strategy passes no replies on, unless its own ``start`` does.
+    """
+    layers = list(unwrap_strategies(strategy))
+    if is_linear(strategy) and not overrides_start(strategy):
+        return layers
+    return [*layers, *find_held_strategies(strategy).values()]
+
+
+def _has_kind(strategies: Iterable[object], kinds: tuple[type, ...]) -> bool:
+    names = _list_flower_classes(strategies)
     names |= {new.__name__ for old, new in _SUCCESSORS.items() if old in names}
     return any(kind.__name__ in names for kind in kinds)
 
 
-def _list_flower_classes(strategy: object) -> set[str]:
-    """Name Flower's classes in all layers; the names are the same in both APIs."""
+def _list_flower_classes(strategies: Iterable[object]) -> set[str]:
+    """Name Flower's classes among some strategies; both APIs have the same names."""
     return {
         cls.__name__
-        for layer in unwrap_strategies(strategy)
-        for cls in type(layer).__mro__
+        for strategy in strategies
+        for cls in type(strategy).__mro__
         if cls.__module__.startswith("flwr.")
     }
-
-
-def unwrap_strategies(strategy: object) -> Iterator[object]:
-    """Yield a strategy and the strategies that it wraps, outermost first."""
-    for _ in range(_MAX_LAYERS):
-        if strategy is None:
-            return
-        yield strategy
-        inner = getattr(strategy, "strategy", None)
-        strategy = inner if hasattr(inner, "__dict__") else None  # or it is a label

@@ -43,7 +43,6 @@ from fl_lowrank.runtime.default_device import cpu_by_default
 from fl_lowrank.wire.requests import REQUEST_KEY, STYPE
 
 from ..incoming.matching import is_compressed
-from ..inner.traits import describe_unsafe_settings
 from ..ledger import Purpose
 from ..reporting.envelopes import LEGACY_CALL
 from ..reporting.value_sizes import measure_value
@@ -55,10 +54,6 @@ from .shapes import Form, describe_form, find_odd_forms
 
 #: Starts the status of a result that the server has rejected.
 _REJECTED = "fl-lowrank rejected the result: "
-_UNSAFE_CLIPPING = (
-    "%s: the privacy guarantee does not hold, because the strategy relies on "
-    "client-side clipping, but %s"
-)
 
 
 class MaskedReply(NamedTuple):
@@ -196,14 +191,7 @@ class Calls:
             if self.has_logged_settings or not run.has_begun:
                 return
             self.has_logged_settings = True
-            state, unsafe = run.state, None
-            if run.compresses and run.settings.is_clipped:
-                feedback = state.feedback_state.feedback
-                unsafe = describe_unsafe_settings(feedback, state.uplink.codecs)
-            if unsafe is None:
-                run.explain_defaults()
-            else:  # only the deprecated DP wrappers get this far
-                state.advice.warn_once(_UNSAFE_CLIPPING, unsafe)
+            run.explain_clipping()
             run.log_settings()
 
     @property

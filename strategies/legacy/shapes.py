@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from flwr.common import Parameters
 
 from ..incoming.checks import find_minority
-from ..inner.traits import unwrap_strategies
+from ..inner.held import unwrap_strategies
 from .inbox import read_valid_arrays
 
 #: The number, the type and the shapes of some tensors, in words.

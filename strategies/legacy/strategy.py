@@ -18,7 +18,7 @@ from fl_lowrank.flower.internals import NUMPY, log
 from fl_lowrank.legacy.arrays import to_tensors
 
 from ..attributes import LegacyAttributes
-from ..inner.traits import unwrap_strategies
+from ..inner.held import unwrap_strategies
 from ..ledger import Purpose
 from ..running.run import Run
 from .calls import Calls, copy_parameters, is_rejected

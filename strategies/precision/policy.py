@@ -148,5 +148,6 @@ class PrecisionPolicy:
         self.mean_absence = MeanAbsence(
             {r: (total, count) for r, total, count in stored["mean_absence"]}
         )
-        self.rate_controller.step = StepController.from_state_dict(stored["step"])
+        if not self.is_private:  # an earlier release may have overlooked the wrapper
+            self.rate_controller.step = StepController.from_state_dict(stored["step"])
         self.rate_controller.max_numel = stored["step_numel"]

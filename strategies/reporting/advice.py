@@ -53,6 +53,7 @@ _CLIPPING_DEFAULTS = (
     'feedback="plain" and uplink="%s", which cannot lengthen an update. The preset '
     "applies only to the downlink"
 )
+_NO_GUARANTEE = "%s: the privacy guarantee does not hold, because %s"
 _EXCEEDED_LIMIT = (
     "%s: a message on the {} takes %s bytes, although budget() allows %s: %s. The "
     "limit applies to one compressed update or delta. Each cause is logged once"
@@ -246,6 +247,10 @@ class Advice:
     def warn_of_clipping(self, bound: float, unsafe: str, *, has_share: bool) -> None:
         """Warn that clients clip their updates, which ``unsafe`` settings lengthen."""
         self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "", unsafe)
+
+    def warn_of_lost_guarantee(self, reason: str) -> None:
+        """Warn that a run lacks the differential privacy that its strategy promises."""
+        self.warn_once(_NO_GUARANTEE, reason, kind=reason)
 
     def explain_clipping_defaults(self, uplink: str) -> None:
         """Say why a run with client-side clipping has other default settings."""

@@ -44,6 +44,7 @@ from ..checkpoint.files import (
 from ..checkpoint.progress import TrainingProgress
 from ..checkpoint.references import ReferenceFolder
 from ..incoming.matching import PendingRequest
+from ..inner import traits
 from ..inner.state import InnerState
 from ..ledger import Purpose
 from ..messaging.cached_downlink import CachedDownlink
@@ -66,6 +67,11 @@ _NO_UPLINK = Uplink(parse_scheduled(LOSSLESS))
 #: Too many to guess from a few samples, and few enough for a signed 64-bit integer.
 _SAMPLING_SEED_BITS = 63
 _SAMPLING = "Compressed: clients are sampled with seed=%s, %s"
+_EARLIER_ROUNDS = (
+    "%s: the rounds in %s had no privacy guarantee, because they used error feedback "
+    'with client-side clipping. The run continues with feedback="plain"; to get a '
+    "private model, start a new run"
+)
 _PERSONAL_IS_OFF = (
     "%s: personal= has no effect with uplink=None, so clients send these arrays to the "
     'server. To keep them on the clients without compression, use uplink="identity()"'
@@ -138,6 +144,9 @@ class Run:
         If the strategy's state cannot be saved.
     """
 
+    #: Whether client-side clipping is in the attribute ``strategy``, not merely held.
+    _wraps_clipping = True
+
     def __init__(
         self,
         settings: Settings,
@@ -158,6 +167,8 @@ class Run:
             self.state.advice.warn_once(_PERSONAL_IS_OFF)
         self._is_saved = settings.checkpoint is not None or settings.resume is not None
         self.inner_state = InnerState(strategy if self._is_saved else None)
+        self._warn_of_lost_guarantees(strategy)
+        self._wraps_clipping = traits.is_or_wraps(strategy, traits.CLIPPED_BY_CLIENTS)
         self.has_begun = False
         self.progress = TrainingProgress(ArrayRecord())
         self._checkpoint: dict[str, Any] = {}  # its content, until the run begins
@@ -183,6 +194,16 @@ class Run:
     def settings(self) -> Settings:
         """The settings, whose compressors may depend on the model."""
         return self.state.settings
+
+    def _warn_of_lost_guarantees(self, strategy: Strategy | None) -> None:
+        """Warn of settings that void the differential privacy of a held wrapper."""
+        for reason in traits.list_lost_guarantees(
+            strategy,
+            linear=self.compresses and self.settings.linear,
+            has_moments=self.settings.moments is not None,
+            is_saved=self._is_saved,
+        ):
+            self.state.advice.warn_of_lost_guarantee(reason)
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the locks, so that an app can copy or pickle its strategy."""
@@ -253,8 +274,6 @@ class Run:
         if self.compresses:
             state.uplink, feedback = state.uplink.configure_for_model(feedback, initial)
             state.precision.narrow_arrays = list_narrow_arrays(initial)
-            if not state.advice.is_legacy:  # secure aggregation would not use them
-                self.explain_defaults()
 
         progress = TrainingProgress(initial, first=describe_layout(initial))
         if stored and settings.resume is not None:
@@ -275,6 +294,8 @@ class Run:
         weakref.finalize(self, get_run_cache(feedback_state.run_id).clear)
         state.begin(feedback_state, self._create_downlink(initial))
         self._protect_client_vectors()
+        if not state.advice.is_legacy:  # secure aggregation would not use the uplink
+            self.explain_clipping()
         if stored:
             state.load_state_dict(stored)
         if self.compresses:
@@ -298,9 +319,12 @@ class Run:
         if stored == str(fitted):
             return fitted
         is_replaced = settings.is_clipped and settings.arguments.feedback is None
-        if is_replaced and self.state.advice.is_legacy and stored.startswith("ef("):
-            # Before release 0.14, DPFedAvgFixed kept the usual default. The log warns.
-            return named(stored)
+        if is_replaced and stored.startswith("ef("):  # an earlier release's default
+            if not self._wraps_clipping:  # it overlooked a held wrapper
+                self.state.advice.warn_once(_EARLIER_ROUNDS, settings.resume)
+                return fitted
+            if self.state.advice.is_legacy:  # or DPFedAvgFixed; the log warns
+                return named(stored)
         msg = (
             f'{settings.who}: {settings.resume} was written with feedback="{stored}", '
             f'found "{fitted}"; resume with the same error-feedback method'
@@ -338,6 +362,8 @@ class Run:
         )
         if settings.resume is not None and stored is not None:
             ReferenceFolder(settings.resume, settings.who).load(server, stored)
+        if settings.is_private:  # an earlier release may have stored the updates' sizes
+            server.activity.updates.clear()
         return CompressedDownlink(
             server,
             self.state.advice,
@@ -407,10 +433,19 @@ class Run:
         """Record the initial model's form, which a run that resumes must match."""
         self.progress.first = describe_layout(initial)
 
-    def explain_defaults(self) -> None:
-        """Log which defaults client-side clipping has replaced, if any."""
-        if self.compresses and self.settings.has_clipping_defaults:
-            self.state.advice.explain_clipping_defaults(str(self.state.uplink.codec))
+    def explain_clipping(self) -> None:
+        """Log which defaults client-side clipping has replaced, or what is unsafe."""
+        if not self.compresses or not self.settings.is_clipped:
+            return
+        state = self.state
+        feedback, codecs = state.feedback_state.feedback, state.uplink.codecs
+        # Only held and deprecated wrappers get this far with unsafe settings.
+        if unsafe := traits.describe_unsafe_settings(feedback, codecs):
+            state.advice.warn_of_lost_guarantee(
+                f"the strategy relies on client-side clipping, but {unsafe}"
+            )
+        elif self.settings.has_clipping_defaults:
+            state.advice.explain_clipping_defaults(str(state.uplink.codec))
 
     def log_settings(self) -> None:
         """Log the uplink compressor and the error-feedback method in one line."""

@@ -62,6 +62,7 @@ def test_a_strategy_samples_and_replays_as_usual(
         (f"{OWN}:build_without_sampling", "the run sets fraction_train"),
         (f"{OWN}:Looping", "its own start"),
         (f"{OWN}:build_clipped_by_clients", "clients do not clip"),
+        (f"{OWN}:build_held_client_clipping", "clients do not clip"),
         ("flwr.serverapp.strategy:QFedAvg", "a function that supplies the others"),
         ("missing.py:Mine", "no such file"),
     ],

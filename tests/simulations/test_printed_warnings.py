@@ -50,8 +50,11 @@ def test_ignored_settings_and_lost_state_are_named_once(list_warnings):
     assert "the checkpoint does not hold Misconfiguring.counter" in added
 
 
-def test_seeded_noise_is_not_private(list_warnings):
-    (warning,) = list_warnings(f"--strategy {OWN}:build_clipped_by_server")
+@pytest.mark.parametrize(
+    "name", ["build_clipped_by_server", "build_held_server_clipping"]
+)
+def test_seeded_noise_is_not_private(name, list_warnings):
+    (warning,) = list_warnings(f"--strategy {OWN}:{name}")
     assert "follows the seed, so the model is not private" in warning
 
 

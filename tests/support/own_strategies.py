@@ -16,6 +16,7 @@ from flwr.serverapp.strategy import (
 )
 
 from tests.support import legacy_runs
+from tests.support.holders import hold
 
 
 class Proximal(FedProx):
@@ -118,3 +119,11 @@ def build_clipped_by_server(**sampling):
 
 def build_clipped_by_clients(**sampling):
     return DifferentialPrivacyClientSideFixedClipping(FedAvg(**sampling), 0.1, 1.0, 2)
+
+
+def build_held_client_clipping(**sampling):
+    return hold(build_clipped_by_clients(**sampling))
+
+
+def build_held_server_clipping(**sampling):
+    return hold(build_clipped_by_server(**sampling))

@@ -1,6 +1,6 @@
 """CPU time and RAM of reading a large CSV file as a dataset, against pandas.
 
-``python -m benchmarks.table_reading`` writes a table of 80 numeric columns and a label.
+``python -m benchmarks.table_reading`` writes a table of numeric columns and a label.
 ``pandas.read_csv`` only parses the file. ``--dataset`` also splits, standardizes and
 checks the samples. Each reader runs in a new process, and its peak RAM is counted on
 top of that of the imports. The fastest of several turns is shown.
@@ -21,15 +21,15 @@ import pandas as pd
 from benchmarks.tools.peak_memory import measure_peak_bytes
 from simulations.data import load_dataset
 
-NUM_COLUMNS = 80
-_BLOCK_ROWS = 10_000
+_BLOCK_CELLS = 800_000
 
 
-def write_table(path: Path, num_rows: int, gaps: float) -> None:
+def write_table(path: Path, num_rows: int, num_columns: int, gaps: float) -> None:
     """Write random numbers with four decimals, of which the share `gaps` is empty."""
     rng = np.random.default_rng(0)
-    for start in range(0, num_rows, _BLOCK_ROWS):
-        x = rng.normal(size=(min(_BLOCK_ROWS, num_rows - start), NUM_COLUMNS)).round(4)
+    block_rows = max(_BLOCK_CELLS // num_columns, 1)
+    for start in range(0, num_rows, block_rows):
+        x = rng.normal(size=(min(block_rows, num_rows - start), num_columns)).round(4)
         x[rng.random(x.shape) < gaps] = np.nan
         block = pd.DataFrame(x).add_prefix("x")
         block["label"] = rng.choice(["no", "yes"], len(x))
@@ -49,6 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         prog="python -m benchmarks.table_reading", description=__doc__
     )
     parser.add_argument("--rows", type=int, default=100_000, help="number of rows")
+    parser.add_argument("--columns", type=int, default=80, help="numeric columns")
     parser.add_argument("--gaps", type=float, default=0, help="share of empty cells")
     parser.add_argument("--turns", type=int, default=3, help="number of repetitions")
     options = parser.parse_args(arguments)
@@ -57,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool,
     ):
         path = Path(folder, "table.csv")
-        pool.apply(write_table, (path, options.rows, options.gaps))
+        pool.apply(write_table, (path, options.rows, options.columns, options.gaps))
         print(f"{options.rows:,} rows, {path.stat().st_size / 1e6:,.0f} MB")
         times = []
         for name, read in ("pandas.read_csv", pd.read_csv), ("--dataset", load_dataset):

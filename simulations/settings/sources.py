@@ -1,7 +1,7 @@
 """Locate, import and run the source of a custom dataset, model or strategy.
 
 A *source* is written as ``module:name``, ``file.py:name``, ``file.npz``, ``file.csv``
-or ``file.csv:column``.
+or ``file.csv:column``. A table may also end in ``.tsv``, ``.txt`` or ``.data``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, chdir, contextmanager
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from sysconfig import get_path
 from typing import Any
@@ -26,7 +27,8 @@ from .environment import set_variable
 #: Tells Flower's processes in which folder the user has started the command.
 START_FOLDER_VARIABLE = "FL_LOWRANK_START_FOLDER"
 #: A table's path and the name of its column, both of which may contain colons.
-_TABLE = re.compile(r"(?!.*\.py:)(.*?\.[ct]sv)(?::(.*))?", re.IGNORECASE)
+_TABLE = re.compile(r"(?!.*\.py:)(.*?\.(?:[ct]sv|txt|data))(?::(.*))?", re.IGNORECASE)
+_MODULE_AND_NAME = re.compile(r"[\w.]+:[\w.]+")
 
 
 def is_npz(text: str) -> bool:
@@ -35,9 +37,25 @@ def is_npz(text: str) -> bool:
 
 
 def is_table(text: str) -> bool:
-    """Return whether a setting names a CSV or TSV file, with or without a column."""
+    """Return whether a setting names the file of a table, with or without a column."""
     match = _TABLE.fullmatch(text)
-    return match is not None and not (match[2] and _is_module(match[1]))
+    if match is None:
+        return False
+    if match[1].lower().endswith((".txt", ".data")):  # as in package.data:load
+        return os.path.isfile(match[1]) or not _MODULE_AND_NAME.fullmatch(text)
+    return not (match[2] and _is_module(match[1]))
+
+
+def is_other_file(source: str) -> bool:
+    """Return whether a source names a file of an unknown format, or a folder."""
+    if find_file(source):
+        return False
+    location = os.path.expanduser(split_source(source)[0])
+    if not os.path.isfile(location):
+        return os.path.exists(source)  # a path may itself contain a colon
+    if not location.isidentifier():
+        return True
+    return not os.path.isfile(f"{location}.py") and find_spec(location) is None
 
 
 def _is_module(location: str) -> bool:
@@ -82,7 +100,7 @@ def strip_folders(source: str) -> str:
 
 def split_source(source: str) -> tuple[str, str]:
     """Return the file or module, and the name in it; a path may contain colons."""
-    if table := _TABLE.fullmatch(source):
+    if is_table(source) and (table := _TABLE.fullmatch(source)):
         return table[1], table[2] or ""
     location, colon, name = source.rpartition(":")
     if colon and not source.lower().endswith((".npz", ".py")):

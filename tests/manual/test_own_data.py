@@ -119,6 +119,30 @@ def test_a_table_learns_and_its_model_classifies_new_rows(capsys):
     assert is_right[is_test].mean() == pytest.approx(accuracy)
 
 
+def encode_rows(text, monkeypatch):
+    """Return the features that the manual's program gives to the model of a table."""
+    columns = [{"name": "a", "mean": 1, "std": 2}, {"name": "b", "categories": ["u"]}]
+    task = {"columns": columns, "class_names": ["no", "yes"]}
+    Path("runs/churn").mkdir(parents=True)
+    RunFolder(Path("runs/churn")).write("config.json", {"task": task})
+    Path("new.csv").write_text(f"a,b\n{text}")
+    monkeypatch.setattr("simulations.load_model", lambda _: torch.nn.Identity())
+    exec(re.findall(r"```python\n(import json[^`]*)", PAGE)[1], program := {})
+    return program["x"].tolist()
+
+
+def test_the_program_for_tables_treats_missing_cells_as_training_does(monkeypatch):
+    cells = "", "NA", " ? ", "None", "inf", "-Infinity", "NaN"
+    text = "5,U\n" + "".join(f"{cell},u\n" for cell in cells) + "3,\n"
+    assert encode_rows(text, monkeypatch) == [[2, 1], *[[0, 1]] * len(cells), [1, 0]]
+
+
+@pytest.mark.parametrize("row", ["high,u", "1e300,u", "1,v"])
+def test_the_program_for_tables_raises_on_other_cells(row, monkeypatch):
+    with pytest.raises(ValueError, match=r"'high'|too large|unknown categories"):
+        encode_rows(row, monkeypatch)
+
+
 @pytest.mark.slow(minutes=2)
 def test_ray_and_parallel_jobs_train_the_same_model(tmp_path):
     command = [*prepare_images(), "--num-rounds", "2", "--uplink", "identity()"]

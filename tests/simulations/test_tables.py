@@ -20,6 +20,7 @@ from simulations.errors import SimulationError
 from simulations.settings import sources
 from simulations.storage.results import RunFolder
 from simulations.storage.user_files import hash_user_files
+from tests.support.tables import read
 
 PLAIN = "size,city,label\n" + "1.5,Zürich,a\n2.5,Oslo,b\n,Oslo,a\n" * 4
 FLAGS = "--model mlp --engine loopback --num-clients 2 --uplink none --name a"
@@ -29,13 +30,6 @@ FLAGS = "--model mlp --engine loopback --num-clients 2 --uplink none --name a"
 def _enter_users_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
-
-
-def read(content, source="t.csv"):
-    path = sources.find_file(source)
-    path.write_bytes(content.encode() if isinstance(content, str) else content)
-    load_custom_dataset.cache_clear()
-    return load_custom_dataset(sources.make_absolute(source))
 
 
 def format_table(num_rows=20, **columns):
@@ -68,7 +62,7 @@ def read_numbers(cells, **others):
         re.sub(r"([^,\n]+)", r' "\1" ', PLAIN),
         re.sub(r"(?m)^(?=.)", ",", PLAIN),
         PLAIN.replace("label", " LABEL,notes"),
-        PLAIN.replace("\n,Oslo,a", "\n,OSLO\xa0,A"),
+        PLAIN.replace("\n,Oslo,a", "\n,OSLO\xa0,a"),
         PLAIN + "\ufeff\n",
     ],
     ids=lambda content: repr(content[:24]),
@@ -238,6 +232,14 @@ def test_labels_are_text(cells, names):
     assert read(format_table(label=cells)).classes.names == names
 
 
+def test_labels_that_differ_in_case_get_a_warning():
+    data = read(format_table(label=["hid", "hId", "1.0", "1", "a  b", "a b"]))
+    assert data.classes.names == ("1", "a  b", "hid")
+    (warning,) = data.warnings
+    assert warning.startswith("The label 'hId' counts as the class 'hid', since case")
+    assert "in all" not in warning
+
+
 def test_a_row_of_totals_gets_a_warning():
     (warning,) = read("y,a\n" + "u,1\nv,2\n" * 3 + "Total,9\n").warnings
     assert warning.startswith("The class 'Total' has only one row, on line 8;")
@@ -287,6 +289,33 @@ def test_a_table_may_take_half_of_the_free_ram(available, cause, monkeypatch):
         read(content)
     memory.available = 2 * 400 * 101 * 4
     assert read(content).sample_shape == (101,)
+
+
+def test_a_lack_of_ram_within_the_limit_is_explained(monkeypatch):
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=5e9))
+    monkeypatch.setattr(pd, "factorize", lambda _: np.empty(2**60, np.uint8))
+    with pytest.raises(SimulationError, match=r"takes 1.48e-07 GB, .* free RAM, 5 GB"):
+        read(PLAIN)
+
+
+@pytest.mark.parametrize("source", ["t.txt", "t.DATA:label"])
+def test_an_existing_text_file_is_a_table(source):
+    Path(source.partition(":")[0]).write_text(PLAIN, "utf-8")
+    data = load_dataset(sources.make_absolute(source))
+    assert data.compute_hash() == read(PLAIN).compute_hash()
+
+
+@pytest.mark.parametrize("source", ["a.csv.gz:kind", "./a.xlsx:kind", "iris:V5"])
+def test_another_file_gets_the_list_of_formats(source):
+    Path(source.partition(":")[0]).touch()
+    with pytest.raises(SimulationError, match=r"expected a table \(\.csv, .* an NPZ"):
+        load_dataset(source)
+
+
+@pytest.mark.parametrize("source", ["package.data:load", "module:Loaders.txt"])
+def test_a_module_is_no_text_file(source):
+    assert not sources.is_table(source)
+    assert sources.split_source(source) == tuple(source.split(":"))
 
 
 def test_the_local_partition_refuses_a_table(tmp_path):

@@ -18,8 +18,8 @@ from ...errors import SimulationError
 from ...settings.environment import set_variable
 from ...settings.sources import (
     explain_errors,
-    find_file,
     is_npz,
+    is_other_file,
     is_source,
     is_table,
     open_source,
@@ -55,10 +55,10 @@ def load_custom_dataset(source: str, role: Role = Role.PARTITIONED) -> CustomDat
             notes: list[str] = []
             train, test = read_npz(require_file(source), role, notes)
             return _build_dataset(train, test, None, {}, role, notes)
-    if os.path.exists(source) and not find_file(source):  # a path with a colon
+    if is_other_file(source):
         raise SimulationError(
-            f"dataset {source}: expected a table, an NPZ file or a function. "
-            + LOADING_ADVICE
+            f"dataset {source}: expected a table (.csv, .tsv, .txt or .data), an NPZ "
+            f"file or a function. {LOADING_ADVICE}"
         )
     with open_source("dataset", source, SPLIT_SEED) as load:
         notes = ["samples are read once, so random augmentation is not repeated"]
@@ -66,13 +66,15 @@ def load_custom_dataset(source: str, role: Role = Role.PARTITIONED) -> CustomDat
 
 
 def _load_table(source: str, role: Role) -> CustomDataset:
-    from .table import read_table
+    from .table import explain_memory_errors, read_table
 
     if role is not Role.PARTITIONED:
         raise SimulationError(LOCAL_TABLE_ERROR)
-    table = read_table(require_file(source), label_name=split_source(source)[1])
-    names = dict(enumerate(table.class_names))
-    data = _build_dataset(table.train, table.test, None, names, role, table.notes)
+    path = require_file(source)
+    with explain_memory_errors(path):
+        table = read_table(path, label_name=split_source(source)[1])
+        names = dict(enumerate(table.class_names))
+        data = _build_dataset(table.train, table.test, None, names, role, table.notes)
     return replace(data, warnings=table.warnings, columns=table.columns)
 
 

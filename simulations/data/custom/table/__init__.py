@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .samples import read_table
+from .samples import explain_memory_errors, read_table
 
-__all__ = ["read_table"]
+__all__ = ["explain_memory_errors", "read_table"]

@@ -1,17 +1,15 @@
-"""Find a file's encoding, separator and header, and read its cells by column."""
+"""Decode a file, split its rows into cells, and compare or quote these."""
 
 from __future__ import annotations
 
 import codecs
 import csv
 import unicodedata
-from array import array
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain, islice, repeat
+from itertools import chain, repeat
 from pathlib import Path
+from typing import TextIO
 
 from ....errors import SimulationError
 
@@ -19,18 +17,12 @@ from ....errors import SimulationError
 BLANKS = " \t\r\n\v\f\xa0\u2009\u200b\u202f\u3000\ufeff"
 #: Joins the cells of a chunk. A file that contains this character is refused.
 JOINER = "\0"
-#: The comma comes last and so loses a tie, since it also occurs in numbers and text.
-_SEPARATORS = "\t;|,"
-#: The separator and the header are chosen from this many rows.
-_NUM_FIRST_ROWS = 200
-#: The cells of so few rows stay in the CPU's cache while they are sorted by column.
-_CHUNK_ROWS = 64
 _MAX_QUOTED = 40
 #: Undoes the quotation marks and dashes of a spreadsheet's automatic correction.
 _PLAIN_PUNCTUATION = str.maketrans("\u2018\u2019\u201c\u201d\u2013\u2014", "''\"\"--")
 
 #: The number of a row's first line, and the row's cells.
-_Row = tuple[int, list[str]]
+Row = tuple[int, list[str]]
 
 
 @dataclass(frozen=True)
@@ -55,10 +47,23 @@ class Column:
         return next(filter(None, rests), "").partition(JOINER)[0]
 
 
+def normalize_text(text: str) -> str:
+    """Return one spelling for text that differs only in spaces or typography."""
+    normal = unicodedata.normalize("NFKC", text.strip(BLANKS))
+    return " ".join(normal.translate(_PLAIN_PUNCTUATION).split())
+
+
 def fold_text(text: str) -> str:
     """Return the form in which names and values are compared."""
-    folded = unicodedata.normalize("NFKC", text.strip(BLANKS)).casefold()
-    return " ".join(folded.translate(_PLAIN_PUNCTUATION).split())
+    return normalize_text(text).casefold()
+
+
+def strip_row(cells: Iterable[str]) -> tuple[str, ...]:
+    """Return a row's stripped cells, without the empty ones at its end."""
+    stripped = list(map(str.strip, cells, repeat(BLANKS)))
+    while stripped and not stripped[-1]:
+        stripped.pop()
+    return tuple(stripped)
 
 
 def quote_cell(cell: str) -> str:
@@ -67,35 +72,13 @@ def quote_cell(cell: str) -> str:
     return repr(text if len(text) <= _MAX_QUOTED else f"{text[:_MAX_QUOTED]}...")
 
 
-def read_columns(
-    path: Path, label_names: Collection[str]
-) -> tuple[list[Column], Sequence[int]]:
-    """Return the columns that are not empty, and the line on which each row starts.
-
-    `label_names` are the folded names that the column of labels may have.
-    """
-    encoding = _detect_encoding(path)
+def open_text(path: Path) -> TextIO:
+    """Open a file in its encoding, or raise if the file is not text."""
     # Five bytes are undefined in cp1252. Their escapes keep different values apart.
-    with path.open(encoding=encoding, errors="backslashreplace") as file:
-        headers = []
-        for separator in _SEPARATORS:
-            file.seek(0)
-            headers.append(_find_header(file, separator, label_names))
-        header = max(filter(None, headers), key=lambda x: x.score, default=None)
-        file.seek(0)
-        if header is None:
-            first = next(_iterate_rows(file, ","), None)
-            found = f"one column, {quote_cell(first[1][0])}" if first else "no cells"
-            raise SimulationError(
-                "expected a header and rows, with commas, semicolons, tabs or bars "
-                f"between the cells, found {found}; save the table as CSV."
-            )
-        rows = islice(_iterate_rows(file, header.separator), header.index + 1, None)
-        return _collect_columns(header.names, rows)
+    return path.open(encoding=_detect_encoding(path), errors="backslashreplace")
 
 
 def _detect_encoding(path: Path) -> str:
-    """Return the encoding of a file, or raise if the file is not text."""
     with path.open("rb") as binary:
         start = binary.read(3)
     if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
@@ -126,8 +109,11 @@ def _iterate_blocks(path: Path, encoding: str, errors: str) -> Iterator[str]:
             yield block
 
 
-def _iterate_rows(lines: Iterable[str], separator: str) -> Iterator[_Row]:
-    """Yield the rows that are not empty."""
+def iterate_rows(file: TextIO, separator: str) -> Iterator[Row]:
+    """Yield the rows that are not empty, from the start of the file."""
+    file.seek(0)
+    # In joined files, a byte order mark would hide the quotation mark after it.
+    lines = map(str.removeprefix, file, repeat("\ufeff"))
     # The added line becomes a row without cells, unless a quoted cell is still open.
     # The reader's strict mode would also refuse a space after a quoted cell.
     reader = csv.reader(chain(lines, "\n"), delimiter=separator, skipinitialspace=True)
@@ -147,74 +133,3 @@ def _iterate_rows(lines: Iterable[str], separator: str) -> Iterator[_Row]:
             f"a quotation mark in the row on line {line} is never closed; close or "
             "remove it."
         )
-
-
-@dataclass(frozen=True)
-class _Header:
-    """The header that a separator gives, and its index among the rows.
-
-    The separator with the highest `score` is right: its header names the labels, and
-    it gives most rows the same, largest number of cells.
-    """
-
-    separator: str
-    index: int
-    names: list[str]
-    score: tuple[bool, int, int]
-
-
-def _find_header(
-    lines: Iterable[str], separator: str, label_names: Collection[str]
-) -> _Header | None:
-    """Return the first row that is not a title, if the separator gives two columns.
-
-    A title fills at most half of the columns, or ends early and names no labels.
-    """
-    rows: list[list[str]] = []
-    with suppress(SimulationError):  # raised again if this separator is chosen
-        for _, cells in islice(_iterate_rows(lines, separator), _NUM_FIRST_ROWS):
-            rows.append([cell.strip(BLANKS) for cell in cells])
-    filled = [[i for i, cell in enumerate(row) if cell] for row in rows]
-    ends = Counter(positions[-1] for positions in filled if len(positions) > 1)
-    if not ends:
-        return None
-    usual_end = max(ends, key=lambda end: (ends[end], end))
-    num_filled = max(len(x) for x in filled if x[-1] == usual_end)
-    for index, (row, positions) in enumerate(zip(rows, filled, strict=True)):
-        names_labels = any(fold_text(cell) in label_names for cell in row)
-        is_wide = len(positions) > max(num_filled / 2, 1)
-        if is_wide and (names_labels or positions[-1] >= usual_end):
-            num_alike = sum(len(other) == len(row) for other in rows)
-            return _Header(separator, index, row, (names_labels, num_alike, len(row)))
-    return None
-
-
-def _collect_columns(
-    names: list[str], rows: Iterator[_Row]
-) -> tuple[list[Column], Sequence[int]]:
-    columns = [Column(name, position, []) for position, name in enumerate(names)]
-    lines = array("q")
-    while chunk := list(islice(rows, _CHUNK_ROWS)):
-        lines.extend(line for line, _ in chunk)
-        fitted = [_fit_row(line, cells, len(names)) for line, cells in chunk]
-        for column, cells in zip(columns, zip(*fitted, strict=True), strict=True):
-            column.chunks.append(JOINER.join(cells))
-    if not lines:
-        raise SimulationError(
-            "expected a row for each sample below the header, found only the header; "
-            "save the whole table."
-        )
-    return [column for column in columns if column.find_first_cell()], lines
-
-
-def _fit_row(line: int, cells: list[str], width: int) -> list[str]:
-    """Add or remove empty cells at the end of a row, to give it the header's width."""
-    if len(cells) == width:
-        return cells
-    if any(cell.strip(BLANKS) for cell in cells[width:]):
-        raise SimulationError(
-            f"expected {width} cells on line {line}, as in the header, found "
-            f"{len(cells)}; name every column, and put quotation marks around a cell "
-            "that contains the separator."
-        )
-    return cells[:width] + [""] * (width - len(cells))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,17 @@ import psutil
 from ....errors import SimulationError
 from ..raw import FLOAT32_BYTES, Array, Split
 from ..splitting import SPLIT_NOTE, choose_test_samples
-from .cells import Column, fold_text, read_columns
+from .cells import Column, fold_text
+from .columns import Sheet, read_sheet
 from .features import Categories, LeftOut, Numbers, read_features
-from .values import LABEL_NAMES, explain_single_rows, find_label_column, read_classes
+from .header_advice import explain_doubt
+from .values import (
+    LABEL_NAMES,
+    explain_merged_classes,
+    explain_single_rows,
+    find_label_column,
+    read_classes,
+)
 
 _BLOCK_ROWS = 4096
 
@@ -41,11 +50,35 @@ def read_table(path: Path, label_name: str = "") -> Table:
     max_bytes = psutil.virtual_memory().available // 2
     _check_size("the file takes", path.stat().st_size, max_bytes)
     label_names = (fold_text(label_name),) if label_name else LABEL_NAMES
-    columns, lines = read_columns(path, label_names)
-    label_column = find_label_column(columns, label_names, path.name)
-    labels, class_names = read_classes(label_column, lines)
+    sheet = read_sheet(path, label_names)
+    label_column = find_label_column(sheet, label_names, path.name)
+    doubt = explain_doubt(sheet, label_column, path.name)
+    if doubt is None:
+        return _build_table(sheet, label_column, max_bytes)
+    try:
+        table = _build_table(sheet, label_column, max_bytes)
+    except SimulationError as error:
+        raise SimulationError(f"{error} {doubt}") from error
+    return replace(table, warnings=(doubt, *table.warnings))
+
+
+@contextmanager
+def explain_memory_errors(path: Path) -> Iterator[None]:
+    """Give advice if a table within the limits still exhausts the RAM."""
+    size, free = path.stat().st_size, psutil.virtual_memory().available
+    try:
+        yield
+    except MemoryError as error:
+        raise SimulationError(
+            f"the file takes {size / 1e9:,.3g} GB, and reading it needs more than the "
+            f"free RAM, {free / 1e9:,.3g} GB; remove rows or columns."
+        ) from error
+
+
+def _build_table(sheet: Sheet, label_column: Column, max_bytes: int) -> Table:
+    labels, class_names = read_classes(label_column, sheet.lines)
     is_test = choose_test_samples(labels, "table")
-    columns.remove(label_column)
+    columns = [column for column in sheet.columns if column is not label_column]
     used, reasons = _select_features(columns, ~is_test, max_bytes)
     train, test = (
         Split(name, _encode_rows(used, np.flatnonzero(chosen)), labels[chosen])
@@ -57,8 +90,14 @@ def read_table(path: Path, label_name: str = "") -> Table:
         f"numeric and {len(used) - num_numeric:,} categorical columns"
     )
     described = tuple(_describe_columns(used))
-    warnings = (*explain_single_rows(labels, class_names, lines), *reasons)
-    return Table(train, test, class_names, described, [note, SPLIT_NOTE], warnings)
+    notes = [", ".join([note, *sheet.remarks]), SPLIT_NOTE]
+    warnings = (
+        *explain_merged_classes(label_column),
+        *explain_single_rows(labels, class_names, sheet.lines),
+        *sheet.warnings,
+        *reasons,
+    )
+    return Table(train, test, class_names, described, notes, warnings)
 
 
 def _select_features(

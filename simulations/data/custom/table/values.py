@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
 
@@ -12,7 +11,14 @@ import pandas as pd
 
 from ....errors import SimulationError
 from ..raw import Array
-from .cells import BLANKS, Column, fold_text, quote_cell
+from .cells import BLANKS, Column, fold_text, normalize_text, quote_cell
+from .columns import Sheet
+from .header_advice import (
+    NUMBERED_NAMES,
+    explain_missing_header,
+    format_command,
+    starts_with_sample,
+)
 
 LABEL_NAMES = ("label", "target", "class", "y")
 #: A label that is a number. With a leading zero it is a code, and 1,000 is ambiguous.
@@ -40,23 +46,24 @@ def number_values(
     return np.array([positions[value] for value in merged])[indices], values
 
 
-def find_label_column(
-    columns: Sequence[Column], names: Collection[str], file_name: str
-) -> Column:
+def find_label_column(sheet: Sheet, names: Collection[str], file_name: str) -> Column:
     """Return the only column that has one of the folded names."""
+    columns = sheet.columns
     found = [column for column in columns if fold_text(column.name) in names]
     if len(found) == 1:
         return found[0]
+    if sheet.has_header and starts_with_sample(sheet):
+        raise SimulationError(explain_missing_header(sheet, file_name))
     listed = [quote_cell(column.name) for column in columns]
     if len(listed) > _MAX_LISTED:
         listed[_MAX_LISTED // 2 : -_MAX_LISTED // 2] = ["..."]
-    example = f"{file_name}:{(found or columns)[-1].name or 'COLUMN'}"
+    command = format_command(file_name, (found or columns)[-1].name or "COLUMN")
     is_repeated = len({fold_text(column.name) for column in found}) < len(found)
     raise SimulationError(
         f"expected one column of labels ({', '.join(map(repr, names))}), found "
         f"{len(found) or 'none'} among the columns with values: {', '.join(listed)}. "
-        f"{'Rename one, and name' if is_repeated else 'Name'} the column of labels, as "
-        f"in --dataset {shlex.quote(example)}."
+        f"{NUMBERED_NAMES} {'Rename one, and name' if is_repeated else 'Name'} the "
+        f"column of labels, as in {command}."
     )
 
 
@@ -68,19 +75,21 @@ def read_classes(column: Column, lines: Sequence[int]) -> tuple[Array, list[str]
         raise SimulationError(
             f"expected a label in the column {column.name!r} on line {lines[rows[0]]}, "
             f"found an empty cell ({len(rows):,} in all); fill in the labels, or "
-            "delete these rows."
+            f"delete these rows. {NUMBERED_NAMES}"
         )
     if len(names) > len(labels) / 2:
         raise SimulationError(
             f"expected classes in the column {column.name!r}, found {len(names):,} "
             f"different values in {len(labels):,} rows, such as "
             f"{quote_cell(names[0])}; name a column with at most half as many values "
-            "as rows. For regression, use `fl-lowrank compare` on your own app."
+            "as rows. For regression, use `fl-lowrank compare` on your own app. "
+            + NUMBERED_NAMES
         )
     if len(names) < 2:
         raise SimulationError(
             f"expected at least two classes in the column {column.name!r}, found only "
-            f"{quote_cell(names[0])}; name another column, or add rows."
+            f"{quote_cell(names[0])}, in any case; name another column, or add rows. "
+            + NUMBERED_NAMES
         )
     return labels, names
 
@@ -96,6 +105,24 @@ def explain_single_rows(
             f"The class {quote_cell(names[labels[rows[0]]])} has only one row, on line "
             f"{lines[rows[0]]}{more}; if that row is a total, a note or misspelled, "
             "delete or correct it."
+        )
+
+
+def explain_merged_classes(column: Column) -> Iterator[str]:
+    """Yield a warning if labels that differ in case have become one class."""
+    cells = dict.fromkeys(column.list_cells())
+    first: dict[str, str] = {}
+    merged: dict[str, str] = {}
+    for label in (normalize_text(_rewrite_number(x.strip(BLANKS))) for x in cells):
+        if (kept := first.setdefault(label.casefold(), label)) != label:
+            merged[label] = kept
+    if merged:
+        label, kept = next(iter(merged.items()))
+        more = f" ({len(merged):,} such labels in all)" if len(merged) > 1 else ""
+        yield (
+            f"The label {quote_cell(label)} counts as the class {quote_cell(kept)}, "
+            f"since case does not matter{more}; if these are different classes, rename "
+            "one of them."
         )
 
 

@@ -61,23 +61,30 @@ class _SafeRedirects(HTTPRedirectHandler):
 
 
 def fetch_file(address: str, path: Path, check: Callable[[Path], None]) -> None:
-    """Save the file at an address, with retries after a cut, a timeout or a 5xx answer.
+    """Save the file at an address, with retries after a cut, a timeout, 429 or 5xx.
 
-    A retry asks only for the missing bytes. `check` must raise `SimulationError` if the
-    file is invalid. After any error, the caller should delete the file.
+    A retry asks only for the missing bytes, and does not count if the file has grown
+    beyond its largest size so far. `check` must raise `SimulationError` if the file is
+    invalid. After any error, the caller should delete the file.
     """
     path.write_bytes(b"")
-    for number, pause in enumerate(_PAUSE_SECONDS, 1):
+    largest_size = num_retries = 0
+    while True:
         try:
             _complete_file(address, path, check)
             return
         except _TransientError as error:
-            retry = f"retry {number} of {len(_PAUSE_SECONDS)}"
-            print(
-                f"Download failed ({describe_failure(error)}); {retry}", file=sys.stderr
-            )
+            if (size := path.stat().st_size) > largest_size:
+                largest_size, pause, action = size, _PAUSE_SECONDS[0], "continuing"
+            elif num_retries < len(_PAUSE_SECONDS):
+                pause = _PAUSE_SECONDS[num_retries]
+                num_retries += 1
+                action = f"retry {num_retries} of {len(_PAUSE_SECONDS)}"
+            else:
+                raise
+            reason = describe_failure(error)
+            print(f"Download failed ({reason}); {action}", file=sys.stderr)
             time.sleep(pause)
-    _complete_file(address, path, check)
 
 
 def describe_failure(error: Exception) -> str:
@@ -139,7 +146,8 @@ def _request_rest(address: str, size: int) -> HTTPResponse | None:
         error.close()
         if size and error.code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
             return None
-        if error.code < HTTPStatus.INTERNAL_SERVER_ERROR:
+        is_busy = error.code == HTTPStatus.TOO_MANY_REQUESTS
+        if error.code < HTTPStatus.INTERNAL_SERVER_ERROR and not is_busy:
             raise
         raise _TransientError(describe_failure(error)) from error
     except (OSError, HTTPException) as error:

@@ -148,6 +148,8 @@ def download(tmp_path, monkeypatch):
 
 RECOVERIES = {
     "three cuts": ([CUT, answer(end=70_000), answer(end=-1)], [1000, 70_000, SIZE - 1]),
+    "many cuts": ([answer(end=end) for end in range(1, 9)], list(range(1, 9))),
+    "too many requests": ([fail(429), CUT, fail(429)], [0, 1000, 1000]),
     "Range is ignored": ([CUT, answer(start=0, end=50), answer(start=0)], [1000, 50]),
     "server errors": ([fail(503), CUT, fail(500)], [0, 1000, 1000]),
     "no answer": ([hang_up, CUT, hang_up], [0, 1000, 1000]),
@@ -200,8 +202,10 @@ def test_a_download_continues_after_a_timeout(download, monkeypatch):
     ("reply", "num_requests", "reason"),
     [
         (fail(503), 4, "503"),
-        (answer(start=0, end=1000), 4, "expected 200,000 bytes, found .* after 1,000"),
-        (answer(content=b"page", headers=NO_LENGTH), 4, "expected a file with MD5"),
+        (fail(429), 4, "429"),
+        # The first answer of these two has made the file grow, and so does not count.
+        (answer(start=0, end=1000), 5, "expected 200,000 bytes, found .* after 1,000"),
+        (answer(content=b"page", headers=NO_LENGTH), 5, "expected a file with MD5"),
         (answer(content=b"page"), 1, "found 4 bytes with another checksum"),
         (fail(404), 1, "404"),
         (fail(416), 1, "416"),
@@ -234,11 +238,11 @@ def test_an_unreachable_mirror_gets_no_retry(download, capsys):
 
 
 def test_progress_and_retries_are_shown_on_stderr(download, capsys):
-    with serve(answer(end=50_000), send) as server:
+    with serve(answer(end=50_000), fail(503), send) as server:
         download(server.address)
     shown = capsys.readouterr()
     assert not shown.out
-    for text in "50.0/200.0 kB", "retry 1 of 3", "200.0/200.0 kB":
+    for text in "50.0/200.0 kB", "continuing", "retry 1 of 3", "200.0/200.0 kB":
         assert text in shown.err
 
 

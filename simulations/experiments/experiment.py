@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -72,6 +72,9 @@ class Experiment:
         Whether each ``--uplink`` adds a row.
     adam_rates : Mapping[str, float]
         The learning rates for `ADAM_CHOICES`, unless a rate is named.
+    choose_dataset : callable, optional
+        Returns the default dataset when the runs are listed, so that an import does not
+        read the data folder.
     """
 
     num_clients: int
@@ -83,6 +86,7 @@ class Experiment:
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     takes_uplinks: bool = False
     adam_rates: Mapping[str, float] = field(default_factory=_ADAM_RATES.copy)
+    choose_dataset: Callable[[], str] | None = None
 
     @property
     def compared(self) -> frozenset[str]:
@@ -122,6 +126,10 @@ class Experiment:
 
         A seed among the overrides replaces the list of seeds.
         """
+        if self.choose_dataset is not None:
+            common = {"dataset": self.choose_dataset(), **self.common}
+            chosen = replace(self, common=common, choose_dataset=None)
+            return chosen.runs(overrides, num_clients)
         self._check(overrides)
         clients = self.num_clients if num_clients is None else num_clients
         found = []

@@ -42,7 +42,7 @@ FAMILIES = Experiment(
     other_task_note=(
         "The families' spec strings were tuned for equal bytes among the three on the "
         "built-in task, an MLP on Fashion-MNIST. Their bytes may differ on this task, "
-        "so compare the accuracy against the traffic in plot.png, or run the "
+        "so compare the accuracy against the traffic in traffic.png, or run the "
         "experiment tradeoff."
     ),
 )

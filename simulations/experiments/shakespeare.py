@@ -15,52 +15,27 @@ LLM Pre-training with SparseLoCo", 2025, arXiv 2508.15706.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any
-
 from ..data.plays import text_dataset
 from .experiment import Experiment
-
-
-@dataclass(frozen=True)
-class _WithText(Mapping[str, Any]):
-    """A run config with the default text as its dataset.
-
-    The text is chosen on each access, so that an import does not read the data folder.
-    """
-
-    others: Mapping[str, Any]
-
-    def __getitem__(self, key: str) -> Any:
-        return text_dataset() if key == "dataset" else self.others[key]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(["dataset", *self.others])
-
-    def __len__(self) -> int:
-        return 1 + len(self.others)
-
 
 SHAKESPEARE = Experiment(
     description="ways to handle AdamW's moments in a language model",
     num_clients=16,
-    common=_WithText(
-        {
-            "model": "transformer-wide",
-            "partition": "natural",
-            "num-rounds": 30,
-            "fraction-train": 0.25,
-            "fraction-evaluate": 0.0,
-            "evaluate-every": 5,
-            "local-steps": 20,
-            "batch-size": 4,
-            "optimizer": "adamw",
-            "lr": 0.006,
-            "uplink": "identity()",
-            "downlink": "identity()",
-        }
-    ),
+    choose_dataset=text_dataset,
+    common={
+        "model": "transformer-wide",
+        "partition": "natural",
+        "num-rounds": 30,
+        "fraction-train": 0.25,
+        "fraction-evaluate": 0.0,
+        "evaluate-every": 5,
+        "local-steps": 20,
+        "batch-size": 4,
+        "optimizer": "adamw",
+        "lr": 0.006,
+        "uplink": "identity()",
+        "downlink": "identity()",
+    },
     settings={
         "compressed": {"moments": "compressed", "uplink": "ecsq(nmse=0.1)"},
         "local-adam": {"moments": "float32"},

@@ -12,7 +12,6 @@ import logging
 import os
 import random
 import re
-import traceback
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -215,17 +214,6 @@ def _disable_fsync() -> Iterator[None]:
     """Skip ``fsync``, since files of tests need not survive a power failure."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "fsync", lambda fd: None)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _skip_stacks_of_seeds() -> Iterator[None]:
-    """Keep ``torch.manual_seed`` from formatting pytest's deep stack, which is slow.
-
-    PyTorch stores the stack for each kind of GPU, in case that seeding it fails later.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(traceback, "format_stack", lambda *_, **__: [])
         yield
 
 

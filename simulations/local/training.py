@@ -149,7 +149,7 @@ def train_locally(
     }
     losses, rng = [], np.random.default_rng(seed)
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
-    with seed_generators(seed):
+    with seed_generators(seed, device):
         for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
             batch = chosen.to(y.device)
             samples = augment_batch(x[batch].to(device), augment, rng)
@@ -206,7 +206,7 @@ def loss_gradient(
     num_batches = math.ceil(len(y) / (batch_size or len(y)))
     num_batches = max(min(num_batches, len(y) // 2), 1)
     batches = zip(x.tensor_split(num_batches), y.tensor_split(num_batches), strict=True)
-    with seed_generators(seed):
+    with seed_generators(seed, get_device(model)):
         for batch_x, batch_y in batches:
             model.zero_grad()
             logits = compute_logits(model, batch_x)
@@ -238,7 +238,6 @@ def evaluate(
 
 
 @torch.no_grad()
-@seed_generators(0)  # functional dropout may stay active in evaluation mode
 def compute_scores(model: nn.Module, x: Tensor, y: Tensor, batch_size: int) -> Scores:
     """Evaluate a model, with one batch at a time on its device.
 
@@ -250,15 +249,17 @@ def compute_scores(model: nn.Module, x: Tensor, y: Tensor, batch_size: int) -> S
     if not is_builtin(model):
         size = min(size, batch_size)
     loss, predictions = 0.0, []
-    for batch_x, batch_y in zip(x.split(size), y.split(size), strict=True):
-        if len(batch_x) == 1 < size and not is_builtin(model):
-            # The model's `squeeze()` would remove the batch axis.
-            logits = compute_logits(model, torch.cat([batch_x, batch_x]))[:1]
-        else:
-            logits = compute_logits(model, batch_x)
-        labels = batch_y.to(logits.device)
-        loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
-        predictions.append(logits.argmax(dim=1).cpu())
+    # Functional dropout may stay active in evaluation mode.
+    with seed_generators(0, get_device(model)):
+        for batch_x, batch_y in zip(x.split(size), y.split(size), strict=True):
+            if len(batch_x) == 1 < size and not is_builtin(model):
+                # The model's `squeeze()` would remove the batch axis.
+                logits = compute_logits(model, torch.cat([batch_x, batch_x]))[:1]
+            else:
+                logits = compute_logits(model, batch_x)
+            labels = batch_y.to(logits.device)
+            loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
+            predictions.append(logits.argmax(dim=1).cpu())
     sizes = y.flatten().bincount()
     hits = y[torch.cat(predictions) == y].bincount(minlength=len(sizes))
     recalls = hits[sizes > 0].double() / sizes[sizes > 0]

@@ -81,7 +81,7 @@ def build_model(
             f"of shape {tuple(input_shape)}: choose model 'logistic' or 'mlp'."
         )
     with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+        torch.default_generator.manual_seed(seed)
         model = architecture.build(input_shape, num_classes)
     setattr(model, _BUILTIN_MARK, True)
     return model

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Collection, Iterable
 
 from flwr.app import ConfigRecord, Message
 from torch import Tensor
 
 from ..common.devices import describe_device
 
+logger = logging.getLogger("flwr")
+
 DEVICE_KEY = "device"
 _MAX_NAME = 100
+_HIDDEN_GPU = (
+    "Clients have trained on cpu, although the server has a GPU. Ray hides GPUs from "
+    "clients that ask for none; stop the local SuperLink and set "
+    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0, or add client-resources-num-gpus=0.25 to "
+    "the federation config"
+)
 
 
 def report_device(trained: Tensor) -> ConfigRecord:
@@ -28,3 +37,11 @@ def read_devices(replies: Iterable[Message]) -> set[str]:
             if isinstance(name, str) and name.isprintable():
                 devices.add(name[:_MAX_NAME])
     return devices
+
+
+def log_devices(devices: Collection[str], *, expects_gpu: bool) -> None:
+    """Log the clients' devices, with the remedy if none is the expected GPU."""
+    if expects_gpu and set(devices) == {"cpu"}:
+        logger.warning(_HIDDEN_GPU)
+    else:
+        logger.info("Clients have trained on %s", " and ".join(sorted(devices)))

@@ -17,6 +17,7 @@ from fl_lowrank.tools.testing import TimedGrid
 from ..config import Settings
 from ..data import TEXTS
 from ..local.training import Scores, compute_scores, select_server_device
+from ..messages.device_reports import log_devices
 from ..models.state import load_state
 from ..storage.client_state import count_lost_states
 from ..storage.results import LOST_STATE, Round, RunFolder
@@ -85,7 +86,13 @@ class RoundRecorder:
         settings: Settings,
         clock: TimedGrid | None = None,
     ) -> None:
-        self._model = model.to(select_server_device(settings.device))
+        device = select_server_device(settings.device)
+        self._model = model.to(device)
+        #: Simulated clients share the server's machine, and so could use its GPU.
+        self._expects_gpu = (
+            device.type != "cpu" and settings.device == "auto" and not is_deployed()
+        )
+        self._has_logged_devices = False
         self._test = test_set
         self._strategy = strategy
         self._folder = folder
@@ -109,6 +116,9 @@ class RoundRecorder:
             entry["array_bytes"] = self._strategy.array_bytes
             entry["devices"] = sorted(self._strategy.devices)
             entry["num_lost"] = self._strategy.num_lost
+            if self._strategy.devices and not self._has_logged_devices:
+                self._has_logged_devices = True
+                log_devices(self._strategy.devices, expects_gpu=self._expects_gpu)
             self._strategy.devices.clear()
             self._strategy.num_lost = 0
         if self._clock is not None:

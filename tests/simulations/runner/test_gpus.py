@@ -24,7 +24,9 @@ from simulations.runner.arguments import read_arguments
 from simulations.runner.failures import raise_recorded_error
 from simulations.runner.gpus import Machine, place_clients
 from simulations.runner.in_process import list_slots, train_over_loopback
+from simulations.server import rounds
 from simulations.storage.results import RunFolder
+from tests.support.simulated_gpu import GPU, SimulatedGpu
 
 GB = 1024**3
 OLD_DRIVER = (
@@ -300,6 +302,18 @@ def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, ca
     assert RunFolder(tmp_path).read_rounds()[1]["devices"] == ["cpu"]
     assert main(["report", str(tmp_path)]) == 0
     assert "Clients trained on: cpu." in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("server", [torch.device("cpu"), GPU], ids=["cpu", "gpu"])
+def test_the_log_names_the_devices_once(server, tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO", "flwr")
+    monkeypatch.setattr(rounds, "select_server_device", lambda _: server)
+    flags = "--model", "logistic", "--uplink", "none", "--num-rounds", "2"
+    settings = replace(create_settings(tmp_path, *flags), device="auto")
+    with SimulatedGpu():
+        train_over_loopback(2, settings)
+    (line,) = (x for x in caplog.messages if "Clients have trained on cpu" in x)
+    assert ("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0" in line) == (server == GPU)
 
 
 def test_one_client_without_gpu_memory_ends_the_run(tmp_path, monkeypatch):

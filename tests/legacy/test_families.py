@@ -149,7 +149,9 @@ def test_the_guide_advises_the_spec_strings_of_the_benchmark():
 @both_apis
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.quick_cases(
-    "low-rank-train_with_messages", "importance-train_with_legacy_api"
+    "low-rank-train_with_messages",
+    "sparse dithering-train_with_messages",
+    "importance-train_with_legacy_api",
 )
 def test_each_family_trains(family, train):
     gradients = [Mock(wraps=build_manuals_gradient(i)) for i in range(NUM_CLIENTS)]

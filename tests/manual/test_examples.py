@@ -57,10 +57,16 @@ def assert_quoted(page, words, output):
 
 
 def step(weight):
-    return weight + 0.1 * torch.randn(128, 1) * torch.randn(128)
+    return weight + 0.1 * torch.randn(len(weight), 1) * torch.randn(len(weight))
 
 
-def federate(strategy, change=step, mods=None, dtype=torch.float32, **arguments):
+#: The side of a matrix that is too large for the size floor.
+WITHOUT_SIZE_FLOOR = 320
+
+
+def federate(
+    strategy, change=step, mods=None, dtype=torch.float32, side=128, **arguments
+):
     """Run three rounds in which two clients apply ``change`` to a matrix."""
     app = ClientApp(mods=mods or [CompressionMod()])
 
@@ -71,7 +77,7 @@ def federate(strategy, change=step, mods=None, dtype=torch.float32, **arguments)
         metrics = MetricRecord({"num-examples": 1})
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
 
-    initial = ArrayRecord({"backbone.weight": torch.randn(128, 128, dtype=dtype)})
+    initial = ArrayRecord({"backbone.weight": torch.randn(side, side, dtype=dtype)})
     strategy.start(LoopbackGrid(app, 2), initial, **arguments)
     return strategy
 
@@ -86,7 +92,8 @@ def test_the_example_of_the_guarantees_holds(caplog):
 
 
 def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
-    strategy = federate(Compressed(create_fedavg(), seed=0), num_rounds=4)
+    strategy = Compressed(create_fedavg(), seed=0)
+    federate(strategy, side=WITHOUT_SIZE_FLOOR, num_rounds=4)
     assert_quoted("how-to/initial-model.md", "the initial model makes up", caplog.text)
     run_block("reference/downlink.md", "ledger.rounds()", strategy=strategy)
     assert_quoted("reference/downlink.md", " bytes\n", capsys.readouterr().out)
@@ -95,8 +102,8 @@ def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
 
 
 def test_the_log_explains_an_array_that_clients_keep(caplog):
-    own = torch.randn(128, 128)
-    federate(Compressed(create_fedavg(), seed=0), lambda _: own)
+    own = torch.randn(WITHOUT_SIZE_FLOOR, WITHOUT_SIZE_FLOOR)
+    federate(Compressed(create_fedavg(), seed=0), lambda _: own, side=len(own))
     assert_quoted("reference/lossless-arrays.md", "cost most", caplog.text)
 
 

@@ -91,6 +91,33 @@ def test_label_skew_follows_the_settings() -> None:
     assert _entropy(_partitioning(scheme="pathological")) <= 1.0
 
 
+#: A partition's defining property, of the samples of each client (rows) and class.
+#: With `iid`, a client's largest class has about 15% of its samples.
+PROPERTIES = {
+    "iid": lambda counts: (counts > 0).all() and counts.max() < 30,
+    "dirichlet": lambda counts: np.median(counts.max(1) / counts.sum(1)) > 0.3,
+    "dirichlet-by-class": lambda counts: np.median(counts.max(0) / 100) > 0.5,
+    "pathological": lambda counts: ((counts > 0).sum(1) == 2).all(),
+    "shards": lambda counts: set(counts.flat) <= {0, 50, 100} and 50 in counts,
+}
+
+
+@pytest.mark.parametrize("is_sorted", [True, False], ids=["sorted", "shuffled"])
+@pytest.mark.parametrize("scheme", PARTITIONS)
+def test_a_partition_has_its_defining_property(scheme, is_sorted, tmp_path) -> None:
+    y = np.arange(1000) // 100
+    if not is_sorted:
+        y = np.random.default_rng(0).permutation(y)
+    path = tmp_path / "data.npz"
+    np.savez(path, x_train=y[:, None] / 9, y_train=y, x_test=[[0.0]], y_test=[0])
+    how = Partitioning(str(path), 0, scheme, 0.1, 0.0, 2, seed=0)
+    parts = partition_dataset(how, 10)
+    counts = np.array([np.bincount(y[part], minlength=10) for part in parts])
+    assert PROPERTIES[scheme](counts), counts
+    # A client's first samples are held out, so they must not be of one class either.
+    assert any((np.diff(y[part]) < 0).sum() > 5 for part in parts)
+
+
 def test_power_law_sizes() -> None:
     sizes = power_law_sizes(10_000, 40, 1.0, np.random.default_rng(0))
     assert sizes.sum() == 10_000

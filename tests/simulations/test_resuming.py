@@ -15,6 +15,7 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from simulations.client_app import app as client_app
 from simulations.config import Settings, default_run_config
 from simulations.errors import SimulationError
+from simulations.runner.arguments import read_arguments
 from simulations.runner.planning import Action, plan_runs
 from simulations.runner.resuming import RequestedRun, read_existing_runs
 from simulations.server_app import run_federated
@@ -197,3 +198,12 @@ def test_finished_run_resumes_if_more_rounds_are_requested(tmp_path: Path) -> No
     assert list_actions([run], run.folder) == [Action.KEEP]
     longer = replace(run, last={"round": 3})
     assert list_actions([longer], run.folder) == [Action.REPLACE]
+
+
+def test_a_flag_of_the_resume_overrides_the_stored_one(simulate, monkeypatch):
+    monkeypatch.setattr("simulations.runner.arguments.count_cores", lambda: 8)
+    task = "--model logistic --train-samples 40 --num-clients 2 --uplink none"
+    simulate(f"{task} --engine loopback --num-rounds 1 --num-jobs 4 --name a")
+    resume = ["--name", "a", "--resume"]
+    assert read_arguments(resume).num_jobs == 4
+    assert read_arguments([*resume, "--num-jobs", "2"]).num_jobs == 2

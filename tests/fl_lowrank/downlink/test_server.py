@@ -198,3 +198,16 @@ def test_an_older_client_gets_its_own_fingerprints_and_all_lossless_bits() -> No
         assert network.messages["b"].reference == fingerprint(
             network.states["b"].tensors
         )
+
+
+def test_a_compressor_keeps_its_state_from_one_delta_to_the_next() -> None:
+    """With its warm start, PowerSGD comes close to each delta's best approximation."""
+    network, model = Network("powersgd(rank=1)"), {"w": normal(80, 60)}
+    held = network.get(model, 0)["w"]
+    signal = 0.01 * normal(80, 1, seed=1) * normal(1, 60, seed=2)
+    for number in range(1, 6):
+        delta = signal + 0.02 * normal(80, 60, seed=10 + number)
+        before, held = held, network.get({"w": held + delta}, number)["w"]
+        best = torch.linalg.matrix_norm(delta, 2)
+        if number > 2:
+            assert 0.98 * best < torch.dist(held, before) < 1.01 * best

@@ -304,6 +304,9 @@ def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, ca
     assert "Clients trained on: cpu." in capsys.readouterr().out
 
 
+# The simulated GPU does copy into its tensors, although they seem to be on `meta`.
+@pytest.mark.filterwarnings("ignore:.*copying from a non-meta parameter")
+@pytest.mark.quick_cases("gpu")
 @pytest.mark.parametrize("server", [torch.device("cpu"), GPU], ids=["cpu", "gpu"])
 def test_the_log_names_the_devices_once(server, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO", "flwr")

@@ -340,6 +340,30 @@ class Copying(FedAvg):
         return copy.deepcopy(self), pickle.loads(pickle.dumps(self))
 
 
+def test_a_second_grid_leaves_the_checkpoint_alone(tmp_path):
+    class Validating(FedAvg):
+        def start(self, grid, other_grid, initial_arrays, num_rounds):
+            config = ConfigRecord({"key": "arrays", "lr": 0.5})
+            result = super().start(
+                grid, initial_arrays, num_rounds, train_config=config
+            )
+            other_grid.send_and_receive(
+                self.configure_evaluate(1, TEACHER, ConfigRecord(), other_grid)
+            )
+            self.trained = result.arrays["w"].numpy()
+            raise Stop
+
+    path, strategy = tmp_path / "run", Validating()
+    with pytest.raises(Stop):
+        Compressed(strategy, checkpoint=path, **LOSSLESS).start(
+            build_grid(), build_grid(), INITIAL, 2
+        )
+    resumed = CompressedGrid(
+        build_grid(), strategy=Validating(), resume=path, **LOSSLESS
+    )
+    assert resumed.last_model["w"].numpy() == pytest.approx(strategy.trained)
+
+
 def test_no_hook_stays_on_the_strategy_or_on_its_copies(tmp_path):
     strategy, path = Copying(), tmp_path / "run.ckpt"
     for copied in wrap(strategy, path).start(build_grid()):

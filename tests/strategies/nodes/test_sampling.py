@@ -48,7 +48,7 @@ def run(
     return strategy, result.arrays["w"].data
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_sampling_depends_on_the_seed_but_not_on_node_ids() -> None:
     first, model = run()
     again, same_model = run(grid_seed=77, state=99)
@@ -59,7 +59,7 @@ def test_sampling_depends_on_the_seed_but_not_on_node_ids() -> None:
     assert model != other_model
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_the_order_of_arrival_does_not_matter() -> None:
     models = set()
     for faults in (None, RandomFaults(seed=1), RandomFaults(seed=2)):

@@ -22,8 +22,6 @@ from fl_lowrank.strategies.precision.uplink import Uplink
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
-pytestmark = pytest.mark.ci
-
 START = np.random.default_rng(0).normal(size=(20_000, 24)).astype("f4")
 SPEC = "waterfill(ratio=0.01, nmse=0.003)"
 LIMIT = 128_000
@@ -85,6 +83,7 @@ def test_only_a_client_with_a_residual_is_limited():
     ],
     ids=lambda settings: next(iter(settings)),
 )
+@pytest.mark.ci
 def test_other_runs_have_no_limit(settings):
     defaults = {"inner": FedAvg(fraction_evaluate=0.0), "start": START[:6000]}
     _, requests = run(num_rounds=2, **defaults | settings)
@@ -92,6 +91,7 @@ def test_other_runs_have_no_limit(settings):
 
 
 @pytest.mark.parametrize("cause", [None, "old client", "refactoring", "variates"])
+@pytest.mark.ci
 def test_the_server_withholds_the_limit(cause, monkeypatch):
     read = ClientRegistry.capabilities
     if cause == "old client":
@@ -115,6 +115,7 @@ def test_the_server_withholds_the_limit(cause, monkeypatch):
     assert requests[-1].max_bits == (0.0 if cause else 1.0)
 
 
+@pytest.mark.ci
 def test_replies_below_the_limit_keep_the_shared_step():
     limited, unlimited = (
         [
@@ -127,6 +128,7 @@ def test_replies_below_the_limit_keep_the_shared_step():
     assert limited[-1] > 0.0
 
 
+@pytest.mark.ci
 def test_nothing_changes_after_round_20():
     uplink = Uplink(parse_scheduled(DEFAULT_UPLINK), "", (), is_default=True)
     assert choose_targets(uplink, Observations(), 19).max_bits == 1.0
@@ -142,6 +144,7 @@ def test_nothing_changes_after_round_20():
         pytest.param(START.ravel(), 0.1, id="flat"),
     ],
 )
+@pytest.mark.ci
 def test_the_limit_does_not_increase_the_bytes(start, scale):
     limited, unlimited = (
         run(OneClient(0, 0), 2, start, scale, uplink=spec)[0][-1]["bytes_up"]
@@ -159,6 +162,7 @@ def test_the_limit_does_not_increase_the_bytes(start, scale):
     ],
     ids=["search", "step", "step and size"],
 )
+@pytest.mark.ci
 def test_the_limit_covers_all_shards_but_no_frozen_array(server, monkeypatch):
     monkeypatch.setenv("FL_LOWRANK_SHARD_BYTES", "2000000")
     update = {str(i): Rng(i).normal(400_000) ** 3 for i in range(3)}
@@ -167,12 +171,14 @@ def test_the_limit_covers_all_shards_but_no_frozen_array(server, monkeypatch):
     assert 0.9 * 150_000 <= size <= 1.11 * 150_000
 
 
+@pytest.mark.ci
 def test_the_limit_is_dropped_if_it_would_make_an_array_uneven():
     """Relative precision would persist, and cost more than the later error targets."""
     rounds, _ = run(OneClient(0, 0), 2, START**3, 0.1)
     assert 0.002 < rounds[-1]["nmse"] < 0.005
 
 
+@pytest.mark.ci
 def test_most_does_not_increase_the_bytes_of_a_large_update():
     limited, unlimited = (
         run(OneClient(0), 1, START[:2000], 2.0, uplink=spec)[0][-1]["bytes_up"]
@@ -181,6 +187,7 @@ def test_most_does_not_increase_the_bytes_of_a_large_update():
     assert limited <= unlimited
 
 
+@pytest.mark.ci
 def test_the_limit_yields_to_the_last_error_target():
     update = {"w": Rng(0).normal(2_000_000)}
     size, nmse = encode(ModelCodec(SPEC).with_bit_limit(0.6), update)

@@ -17,7 +17,7 @@ from tests.support import legacy_runs as legacy
 from tests.support.front_ends import draw_model, run_front_end
 from tests.support.small_runs import app_of, record_of, train
 
-(START,) = draw_model((40_000,))
+(START,) = draw_model((100_000,))  # too large for the size floor
 #: The size targets in percent, if six clients take turns from the start of a run.
 IN_TURN = [1, 1, 2, 3, 4, 4]
 

@@ -33,10 +33,11 @@ def passes(monkeypatch):
     return steps
 
 
-def test_a_size_near_the_limit_is_accepted(passes):
+@pytest.mark.parametrize("bits", [1.0, 1.1])
+def test_a_size_near_the_limit_is_accepted(bits, passes):
     """With a band of 95% to 100%, these three messages take 13 passes."""
-    codec = ModelCodec("waterfill(ratio=0.01, nmse=0.003)").with_bit_limit(1.1)
-    limit, state = 1.1 * SHAPE[0] * SHAPE[1] / 8, {}
+    codec = ModelCodec("waterfill(ratio=0.01, nmse=0.003)").with_bit_limit(bits)
+    limit, state = bits * SHAPE[0] * SHAPE[1] / 8, {}
     for seed in range(3):
         data, state = codec.encode(draw_update(seed), state, Rng(0))
         assert 0.9 * limit <= len(data) <= 1.11 * limit

@@ -65,8 +65,10 @@ class KeepingClient(DownlinkClient):
 
 
 @pytest.mark.parametrize("purpose", [TRAIN, EVALUATE])
-@pytest.mark.parametrize("returned", [FIRST, FIRST.astype(np.float64, order="F")])
-@pytest.mark.quick_cases("returned0-1")
+@pytest.mark.parametrize(
+    "returned", [pytest.param(FIRST, id="first"), FIRST.astype(np.float64, order="F")]
+)
+@pytest.mark.quick_cases("first-1")
 def test_first_copy_is_unchanged_after_later_messages_from_zeros(
     purpose: int, returned: np.ndarray, tmp_path: Path
 ) -> None:

@@ -143,9 +143,18 @@ def test_a_model_that_returns_in_another_record_keeps_its_personal_arrays():
 
 
 @pytest.mark.parametrize("names", [(), name_statistics(NETWORK)], ids=APIS)
-@pytest.mark.parametrize("personal", [NORMS, STATISTICS, [4, 11], [14, 15], [0, 1]])
+@pytest.mark.parametrize(
+    "personal",
+    [
+        pytest.param(NORMS, id="norms"),
+        pytest.param(STATISTICS, id="statistics"),
+        [4, 11],
+        [14, 15],
+        [0, 1],
+    ],
+)
 @pytest.mark.parametrize("values", ["trained", "kept by the client", "deltas"])
-@pytest.mark.quick_cases("trained-personal0-legacy", "deltas-personal1-message")
+@pytest.mark.quick_cases("trained-norms-legacy", "deltas-statistics-message")
 def test_ordinary_lists_are_not_refused(names, personal, values):
     trained = train(NETWORK)
     for i, x in enumerate(NETWORK):
@@ -230,13 +239,15 @@ def test_every_selection_and_order_is_sent_correctly_or_refused(sent, feedback):
     [
         ([W, V, V.T, V[::-1]], True),
         ([V, HEAD, V.T, HEAD[::-1]], True),
-        ([W, *(noise(i, (8, 8, 3, 3)) for i in range(10, 13))], True),
+        pytest.param(
+            [W, *(noise(i, (8, 8, 3, 3)) for i in range(10, 13))], True, id="kernels"
+        ),
         ([W, A, B, ZEROS], False),
-        ([W, ONES, ZEROS, ZEROS], False),
+        pytest.param([W, ONES, ZEROS, ZEROS], False, id="ones and zeros"),
         ([W, 0 * V, V, 0 * V], False),
     ],
 )
-@pytest.mark.quick_cases("sent2-True-ef", "sent4-False-ef21")
+@pytest.mark.quick_cases("kernels-ef", "ones and zeros-ef21")
 def test_no_selection_sends_a_clients_own_array_in_silence(
     sent, is_recognizable, feedback
 ):
@@ -323,8 +334,10 @@ def test_a_shifted_vector_is_no_slice_of_a_longer_one():
 
 
 @pytest.mark.parametrize("api", APIS)
-@pytest.mark.parametrize("order", [omit(*NORMS), omit(*range(7))])
-@pytest.mark.quick_cases("order1-legacy")
+@pytest.mark.parametrize(
+    "order", [omit(*NORMS), pytest.param(omit(*range(7)), id="first seven omitted")]
+)
+@pytest.mark.quick_cases("first seven omitted-legacy")
 def test_the_strategy_gets_only_the_shared_arrays_of_a_shorter_list(api, order):
     seen = []
     app = ListApp(

@@ -154,8 +154,8 @@ def test_a_constant_metric_has_no_row_or_plot_unless_a_setting_moves_it(tmp_path
         assert [path.stem for path in tmp_path.glob(pattern)] == ["server-accuracy"]
 
 
-@pytest.mark.parametrize("curve", [[1], [2, 1]])
-@pytest.mark.quick_cases("curve0")
+@pytest.mark.parametrize("curve", [pytest.param([1], id="one round"), [2, 1]])
+@pytest.mark.quick_cases("one round")
 def test_equal_curves_are_visible_at_whole_rounds(curve, tmp_path, monkeypatch):
     figures = []
 

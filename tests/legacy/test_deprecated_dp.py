@@ -41,9 +41,10 @@ def test_the_defaults_are_those_for_client_side_clipping(name):
 
 
 @pytest.mark.parametrize(
-    ("settings", "lengthens"), [({}, False), ({"feedback": "ef"}, True)]
+    ("settings", "lengthens"),
+    [pytest.param({}, False, id="defaults"), ({"feedback": "ef"}, True)],
 )
-@pytest.mark.quick_cases("settings0-False")
+@pytest.mark.quick_cases("defaults")
 def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
     """The one client repeats an update of norm 1, so that a residual builds up."""
     weights, _ = create_model()
@@ -75,11 +76,11 @@ def test_no_window_follows_the_secure_sum(caplog):
         ({}, None),
         ({"feedback": "ef"}, 'feedback="ef'),
         ({"feedback": "ef21"}, 'feedback="ef21'),
-        ({"feedback": "efdiana"}, 'feedback="efdiana'),
+        pytest.param({"feedback": "efdiana"}, 'feedback="efdiana', id="efdiana"),
         ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, "waterfill"),
     ],
 )
-@pytest.mark.quick_cases('settings3-feedback="efdiana')
+@pytest.mark.quick_cases("efdiana")
 def test_an_unsafe_setting_runs_with_one_warning(settings, words, caplog):
     ours = federate(num_rounds=2, wrap=wrap_with(**settings), **UNMASKED)
     assert list(ours.inner.means) == [1, 2]

@@ -75,11 +75,11 @@ def test_a_short_run_ends_with_a_table_only_if_arrays_lack_windows(is_healthy, c
     ("settings", "advised"),
     [
         ({"uplink": "identity()"}, {"downlink=None"}),
-        ({"downlink": None}, {'uplink="identity()"'}),
+        pytest.param({"downlink": None}, {'uplink="identity()"'}, id="no downlink"),
         ({"uplink": "identity()", "downlink": None}, set()),
     ],
 )
-@pytest.mark.quick_cases("settings1-advised1")
+@pytest.mark.quick_cases("no downlink")
 def test_the_first_line_advises_only_what_is_not_set(settings, advised, caplog):
     federate(num_rounds=1, **settings)
     (line,) = (text for text in caplog.messages if "clients send" in text)

@@ -56,7 +56,9 @@ def find_outdated():
         ("downlink.precision.REFACTORED_NMSE", 0.5, {"svd"}),
         ("plan.values.MAX_MODEL_NMSE", 10.0, WATERFILL),
         ("plan.small_arrays._SMALL_VECTOR", 1, LOSSY),
-        ("defaults.MAX_ABSENCE", 1000, {"sampled", "compact"}),
+        pytest.param(
+            "defaults.MAX_ABSENCE", 1000, {"sampled", "compact"}, id="absence"
+        ),
         ("compressors.allocation.rate_control._ATTEMPTS", 1, WATERFILL),
         (
             "compressors.allocation.bit_limit.MIN_LIMIT_BYTES",
@@ -70,7 +72,7 @@ def find_outdated():
         ),
     ],
 )
-@pytest.mark.quick_cases("defaults.MAX_ABSENCE-1000-outdated6")
+@pytest.mark.quick_cases("absence")
 def test_a_constant_outdates_the_runs_of_its_mechanism(
     constant, value, outdated, monkeypatch
 ):
@@ -96,12 +98,17 @@ LOOSE_PAIR = defaults.SpecPair(LOOSE, LOOSE)
         ("default", {"absence_nmse": 0.1}, {"sampled"}),
         ("default", {"with_server_optimizer": LOOSE_PAIR}, {"optimizer"}),
         ("default", {"with_variates": LOOSE_PAIR}, {"variates"}),
-        ("default", {"uplink_without_feedback": LOOSE}, {"no feedback", "central DP"}),
+        pytest.param(
+            "default",
+            {"uplink_without_feedback": LOOSE},
+            {"no feedback", "central DP"},
+            id="without feedback",
+        ),
         ("compact", {"refinement_floor": None}, {"compact"}),
         ("precise", {"uplink": LOOSE}, {"precise"}),
     ],
 )
-@pytest.mark.quick_cases("default-change7-outdated7")
+@pytest.mark.quick_cases("without feedback")
 def test_a_preset_outdates_the_runs_that_use_the_changed_part(
     preset, change, outdated, monkeypatch
 ):

@@ -87,12 +87,12 @@ def test_an_ordinary_module_trains_and_repeats(optimizer):
 @pytest.mark.parametrize(
     "changes",
     [
-        {"uplink": IMPORTANCE, "initial_model": "seed"},
+        pytest.param({"uplink": IMPORTANCE, "initial_model": "seed"}, id="importance"),
         {"optimizer": "adamw", "lr": 0.01, "moments": "compressed"},
     ],
 )
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
-@pytest.mark.quick_cases("cpu-changes0")
+@pytest.mark.quick_cases("cpu-importance")
 def test_an_ordinary_module_learns_in_a_federation(
     changes, device, tmp_path, monkeypatch
 ):

@@ -65,12 +65,22 @@ def read_rounds(folder):
     ("changes", "mu", "sgd"),
     [
         ({}, 0, {}),
-        ({"held_out": 0.0}, 0, {"momentum": 0.9, "weight_decay": 0.05}),
-        ({"strategy": "fedprox", "proximal_mu": 0.5}, 0.5, {"momentum": 0.5}),
+        pytest.param(
+            {"held_out": 0.0},
+            0,
+            {"momentum": 0.9, "weight_decay": 0.05},
+            id="nothing held out",
+        ),
+        pytest.param(
+            {"strategy": "fedprox", "proximal_mu": 0.5},
+            0.5,
+            {"momentum": 0.5},
+            id="fedprox",
+        ),
         ({"strategy": "tests.support.own_strategies:Proximal"}, 2.0, {}),
     ],
 )
-@pytest.mark.quick_cases("changes1-0-sgd1-none", "changes2-0.5-sgd2-identity()")
+@pytest.mark.quick_cases("nothing held out-none", "fedprox-identity()")
 def test_a_simulation_equals_plain_pytorch(changes, mu, sgd, uplink, tmp_path):
     run = {"uplink": uplink, "num_rounds": 3, "out": str(tmp_path)}
     settings = Settings(**TASK, **run, **changes, **sgd)

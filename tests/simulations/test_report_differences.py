@@ -51,9 +51,10 @@ def test_language_models_differ_in_loss(tmp_path, figures):
 
 
 @pytest.mark.parametrize(
-    ("counts", "is_shown"), [((30, 10, 0), False), ((31, 10, 0), True), ((), False)]
+    ("counts", "is_shown"),
+    [((30, 10, 0), False), pytest.param((31, 10, 0), True, id="unequal"), ((), False)],
 )
-@pytest.mark.quick_cases("counts1-True")
+@pytest.mark.quick_cases("unequal")
 def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figures):
     write_row(tmp_path, "run", {0: 0.9}, counts=counts)
     text, _ = report(tmp_path)
@@ -115,8 +116,10 @@ def test_the_baseline_and_the_default_keep_their_colors(step, tmp_path, figures)
     assert len(set(colors.values())) == len(uplinks)
 
 
-@pytest.mark.parametrize(("counts", "scale"), [((), 1), ((9, 1), 0.5)])
-@pytest.mark.quick_cases("counts1-0.5")
+@pytest.mark.parametrize(
+    ("counts", "scale"), [((), 1), pytest.param((9, 1), 0.5, id="unequal")]
+)
+@pytest.mark.quick_cases("unequal")
 def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
     for i, run in enumerate(EXPERIMENTS["tradeoff"].runs({}, None)):
         more = {"size": (i + 1) * 500_000, "uplink": run.settings.uplink}

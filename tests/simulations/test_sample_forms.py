@@ -66,15 +66,15 @@ def record_into(batches):
 @pytest.mark.parametrize(
     "x",
     [
-        X.double() / 3,
-        X.bfloat16(),
+        pytest.param(X.double() / 3, id="float64"),
+        pytest.param(X.bfloat16(), id="bfloat16"),
         X > 1,
         PIXELS.view(40, 5, 2, 3),
         PIXELS.long(),
         PIXELS.to(torch.uint16),
     ],
 )
-@pytest.mark.quick_cases("x0", "x1")
+@pytest.mark.quick_cases("float64", "bfloat16")
 def test_tensors_keep_their_axes_dtype_and_values(x, define, tmp_path):
     batches = []
     settings = define(x, record_into(batches), batch_size=8)
@@ -146,12 +146,12 @@ def test_a_missing_resource_selects_no_form(fail, remedy, define):
     [
         lambda z: z,
         torch.squeeze,
-        lambda z: {"logits": z[:, 0]},
+        pytest.param(lambda z: {"logits": z[:, 0]}, id="in a dict"),
         nn.Sigmoid(),
         lambda z: 1 / (1 + (-z).exp()).view(-1),
     ],
 )
-@pytest.mark.quick_cases("<lambda>1")
+@pytest.mark.quick_cases("in a dict")
 def test_one_output_has_the_binary_cross_entropy(after, define):
     def build():
         model = Net(after=after, num_outputs=1)

@@ -208,13 +208,15 @@ def test_a_setting_has_its_effect(
 @pytest.mark.parametrize(
     "settings",
     [
-        replace(BASES["federated"], **DEFAULT_CODECS),
+        pytest.param(
+            replace(BASES["federated"], **DEFAULT_CODECS), id="default codecs"
+        ),
         replace(BASES["federated"], **SAMPLED_EF21),
         replace(BASES["federated"], **FEDBUFF),
         replace(BASES["decentralised"], **GOSSIP),
     ],
 )
-@pytest.mark.quick_cases("settings0")
+@pytest.mark.quick_cases("default codecs")
 def test_results_do_not_differ_by_chance(settings: TaskSettings) -> None:
     first, second = simulate(settings), simulate.__wrapped__(settings)
     for key in first.keys() & {result for *_, result, _ in CASES}:

@@ -41,12 +41,14 @@ def _write_run(
     ("runs", "caption"),
     [
         ([[0.1, 0.2, 0.3, 0.4]], "mean of the last 3 evaluations"),
-        ([[0.1, None, None, 0.4]], "the last evaluation."),
+        pytest.param(
+            [[0.1, None, None, 0.4]], "the last evaluation.", id="one evaluation"
+        ),
         ([[0.1] * 3, [0.1] * 9], "mean of the last 2 to 5 evaluations"),
     ],
 )
 @pytest.mark.usefixtures("figures")
-@pytest.mark.quick_cases("runs1-the last evaluation.")
+@pytest.mark.quick_cases("one evaluation")
 def test_the_caption_counts_the_averaged_evaluations(runs, caption, tmp_path) -> None:
     for number, accuracies in enumerate(runs):
         _write_run(tmp_path / str(number) / "seed-0", accuracies)

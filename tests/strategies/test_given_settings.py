@@ -105,11 +105,11 @@ def test_personal_arrays_without_an_uplink_give_a_warning(front_end):
         ({}, True),
         (read_back("node_timeout"), False),
         ({"node_timeout": 600}, False),
-        ({"node_timeout": "600"}, False),
+        pytest.param({"node_timeout": "600"}, False, id="as text"),
         (read_back("node_timeout", node_timeout=600.0), False),
     ],
 )
-@pytest.mark.quick_cases("settings3-False")
+@pytest.mark.quick_cases("as text")
 def test_a_timeout_that_equals_the_default_is_a_limit(settings, keeps_waiting):
     strategy = pickle.loads(pickle.dumps(Compressed(FedAvg(), **settings)))
     strategy.seed = 0

@@ -29,9 +29,9 @@ COUNT = 200_000
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("dtype", [torch.int8, torch.int64])
+@pytest.mark.parametrize("dtype", [pytest.param(torch.int8, id="int8"), torch.int64])
 @pytest.mark.parametrize("name", EIGHT_BIT_STREAMS)
-@pytest.mark.quick_cases("laplace 12-dtype0")
+@pytest.mark.quick_cases("laplace 12-int8")
 def test_size_is_within_2_percent_of_encode_symbols(
     name: str, dtype: torch.dtype
 ) -> None:

@@ -69,12 +69,12 @@ def test_a_late_client_gets_the_same_limits(spec, replays):
 @pytest.mark.parametrize(
     ("settings", "nmse"),
     [
-        ({}, 5e-4),
-        ({"preset": "precise"}, 5e-5),
+        pytest.param({}, 5e-4, id="default"),
+        pytest.param({"preset": "precise"}, 5e-5, id="precise"),
         ({"preset": "precise", "downlink": "topk(fraction=0.1)"}, 5e-5),
     ],
 )
-@pytest.mark.quick_cases("settings0-0.0005-legacy", "settings1-5e-05-Compressed")
+@pytest.mark.quick_cases("default-legacy", "precise-Compressed")
 def test_each_front_end_sends_the_first_model_of_its_preset(front_end, settings, nmse):
     model = draw_model(*SHAPES)
     received = run_front_end(front_end, model, **settings).received

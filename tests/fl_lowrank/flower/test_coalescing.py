@@ -294,26 +294,28 @@ def test_tied_option_packs_equal_arrays_once() -> None:
 @pytest.mark.parametrize(
     ("description", "reason"),
     [
-        ([["w", "f", [], "s", 1]] * 2, "two arrays 'w'"),
-        ([["w", "f", [], "s", -1]], "without a size"),
+        pytest.param(
+            [["w", "f", [], "s", 1]] * 2, "two arrays 'w'", id="repeated name"
+        ),
+        pytest.param([["w", "f", [], "s", -1]], "without a size", id="negative size"),
         ([["w", "f", [], "s", True]], "without a size"),
-        ([["w", "f", [], "s", 1 << 62]], "truncated"),
+        pytest.param([["w", "f", [], "s", 1 << 62]], "truncated", id="huge size"),
         ([["w", "f", ["1"], "s", 2]], "Invalid arguments"),
-        ([["w", "f", [], "s", 1]], "at most 1 bytes"),
+        pytest.param([["w", "f", [], "s", 1]], "at most 1 bytes", id="too many bytes"),
         ([["w", "f", 2]], "not enough values"),
         ([["w", "f", [], "s", 2], ["v", "u"]], "KeyError('u')"),
         ([[]], "not enough values"),
         (5, "expected a list of lists"),
-        (b"[" * 100_000, "nested too deeply"),
+        pytest.param(b"[" * 100_000, "nested too deeply", id="deep nesting"),
         (b" " * (1 << 26), "at most 1048576 bytes"),
     ],
 )
 @pytest.mark.quick_cases(
-    "description0-two arrays 'w'",
-    "description1-without a size",
-    "description3-truncated",
-    "description5-at most 1 bytes",
-    "description10-nested too deeply",
+    "repeated name",
+    "negative size",
+    "huge size",
+    "too many bytes",
+    "deep nesting",
 )
 def test_forged_descriptions_are_rejected_quickly(
     description: Any, reason: str

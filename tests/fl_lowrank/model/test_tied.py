@@ -63,8 +63,17 @@ def test_untied_tensors_are_encoded_unchanged() -> None:
 
 
 @pytest.mark.parametrize("spec", ["waterfill(ratio=0.2)", "*: powersgd(rank=2)"])
-@pytest.mark.parametrize("tied", [[1, 1, 1], [1, 1, 0], [0, 1, 1]])
-@pytest.mark.quick_cases("tied0-*: powersgd(rank=2)", "tied1-waterfill(ratio=0.2)")
+@pytest.mark.parametrize(
+    "tied",
+    [
+        pytest.param([1, 1, 1], id="all tied"),
+        pytest.param([1, 1, 0], id="some tied"),
+        [0, 1, 1],
+    ],
+)
+@pytest.mark.quick_cases(
+    "all tied-*: powersgd(rank=2)", "some tied-waterfill(ratio=0.2)"
+)
 def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) -> None:
     """Some clients may run an older release, or may have untied the tensors."""
     layout = layout_of(update(0))

@@ -147,13 +147,15 @@ def test_full_and_unusable_gpus_are_hidden(have, monkeypatch):
     [
         ("7.0", {}, ["2", "1"]),
         ("7.0", {"HIP": "4,5,6"}, ["6", "5"]),
-        (None, {"HIP": "4,5,6"}, ["6", "5"]),
+        pytest.param(None, {"HIP": "4,5,6"}, ["6", "5"], id="HIP"),
         ("7.0", {"CUDA": "4,5,6"}, ["6", "5"]),
         ("7.0", {"HIP": "4,5,6", "CUDA": "4,5,6"}, ["6", "5"]),
-        ("7.0", {"ROCR": "4,5,6"}, ["2", "1"]),  # HIP counts within ROCR's list
+        pytest.param(
+            "7.0", {"ROCR": "4,5,6"}, ["2", "1"], id="ROCR"
+        ),  # HIP counts within ROCR's list
     ],
 )
-@pytest.mark.quick_cases("None-variables2-expected2", "7.0-variables5-expected5")
+@pytest.mark.quick_cases("HIP", "ROCR")
 def test_ray_sees_the_chosen_amd_gpus(
     hip_version, variables, expected, have, monkeypatch
 ):

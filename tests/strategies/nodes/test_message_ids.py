@@ -69,9 +69,11 @@ class PullingGrid(DirectGrid):
         return [self.replies[int(position)] for position in positions]
 
 
-@pytest.mark.parametrize(("silent", "nodes"), [((), [0, 1, 2]), ((11,), [0, 2])])
+@pytest.mark.parametrize(
+    ("silent", "nodes"), [((), [0, 1, 2]), pytest.param((11,), [0, 2], id="one silent")]
+)
 @pytest.mark.parametrize("front_end", ["Compressed", "own start", "CompressedGrid"])
-@pytest.mark.quick_cases("own start-silent1-nodes1")
+@pytest.mark.quick_cases("own start-one silent")
 def test_every_answering_node_is_aggregated(front_end, silent, nodes):
     grid = DirectGrid(quadratic_app(), silent)
     strategy = OwnLoop() if front_end == "own start" else FedAvg()

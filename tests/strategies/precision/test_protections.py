@@ -197,12 +197,16 @@ def test_clients_get_rules_without_auto():
         ({"downlink": MOMENTUM_DOWNLINK}, ["downlink"]),
         ({"uplink": VARIATES_UPLINK, "downlink": VARIATES_DOWNLINK}, []),
         ({"uplink": "f16()", "downlink": "waterfill(nmse=0.0001)"}, []),
-        ({"uplink": "identity()", "downlink": True}, []),
-        ({"uplink": "*w: topk(fraction=0.01); *: auto"}, ["uplink"]),
+        pytest.param(
+            {"uplink": "identity()", "downlink": True}, [], id="lossless uplink"
+        ),
+        pytest.param(
+            {"uplink": "*w: topk(fraction=0.01); *: auto"}, ["uplink"], id="loose rule"
+        ),
         ({"downlink": "*w: topk(fraction=0.01); *: auto"}, ["downlink"]),
     ],
 )
-@pytest.mark.quick_cases("settings5-warned5", "settings6-warned6")
+@pytest.mark.quick_cases("lossless uplink", "loose rule")
 def test_control_variates_warn_once_of_a_looser_spec_string(settings, warned):
     _, _, warnings = run(with_variates(), **settings)
     assert len(warnings) == len(warned)

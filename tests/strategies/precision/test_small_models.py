@@ -76,11 +76,11 @@ def test_every_front_end_is_lossless_and_says_so_once(front_end, model, caplog):
     ("settings", "link"),
     [
         ({"uplink": TOPK}, "downlink"),
-        ({"downlink": True}, "uplink"),
+        pytest.param({"downlink": True}, "uplink", id="downlink on"),
         ({"uplink": F16, "downlink": F16}, None),
     ],
 )
-@pytest.mark.quick_cases("settings1-uplink")
+@pytest.mark.quick_cases("downlink on")
 def test_the_log_names_only_the_lossless_direction(settings, link, caplog):
     caplog.set_level(logging.INFO, "flwr")
     run_front_end("Compressed", SMALL, **settings)
@@ -100,11 +100,11 @@ def test_the_log_names_only_the_lossless_direction(settings, link, caplog):
         ({"uplink": f"1: {TOPK}; *: auto"}, f"1: {TOPK}; *: {IDENTITY}", None),
         ({"downlink": f"1: {TOPK}; *: auto"}, IDENTITY, f"1: {TOPK}; *: {IDENTITY}"),
         ({"uplink": TOPK}, TOPK, None),
-        ({"downlink": TOPK}, IDENTITY, TOPK),
+        pytest.param({"downlink": TOPK}, IDENTITY, TOPK, id="written downlink"),
         ({"num_rounds": 1}, IDENTITY, None),
     ],
 )
-@pytest.mark.quick_cases("settings9-identity()-topk(fraction=0.3)")
+@pytest.mark.quick_cases("written downlink")
 def test_only_auto_changes(settings, uplink, downlink):
     outcome = run_front_end("Compressed", SMALL, **settings)
     assert (outcome.uplinks, outcome.downlink) == ([uplink], downlink)
@@ -178,12 +178,14 @@ def convert_replies(*dtypes):
     ("strategy", "dtypes"),
     [
         ("FedAvg", ["f4"]),
-        ("FedAvg", ["f8", "f8", "f2", "f2"]),
+        pytest.param("FedAvg", ["f8", "f8", "f2", "f2"], id="FedAvg with float16"),
         ("FedAdam", ["f4"]),
-        ("FedMedian", ["f4", "f8"]),
+        pytest.param("FedMedian", ["f4", "f8"], id="FedMedian with float32"),
     ],
 )
-@pytest.mark.quick_cases("FedAvg-dtypes1-Compressed", "FedMedian-dtypes3-legacy")
+@pytest.mark.quick_cases(
+    "FedAvg with float16-Compressed", "FedMedian with float32-legacy"
+)
 def test_the_model_has_the_dtypes_of_plain_flower(front_end, strategy, dtypes):
     model = [TINY[0], TINY[1].astype("f4")]
     plain, ours = (
@@ -263,9 +265,13 @@ def test_client_side_clipping_keeps_its_safe_uplink():
 
 @pytest.mark.parametrize(
     ("model", "settings"),
-    [(SMALL, {"preset": "compact"}), (LARGE, {}), (SINGLE, {"strategy": "FedAdam"})],
+    [
+        pytest.param(SMALL, {"preset": "compact"}, id="compact"),
+        (LARGE, {}),
+        (SINGLE, {"strategy": "FedAdam"}),
+    ],
 )
-@pytest.mark.quick_cases("model0-settings0")
+@pytest.mark.quick_cases("compact")
 def test_other_runs_keep_their_preset(model, settings, caplog):
     caplog.set_level(logging.INFO, "flwr")
     assert has_preset(run_front_end("CompressedGrid", model, **settings))

@@ -177,15 +177,15 @@ def test_decentralised_strategies_reject_unmatched_patterns() -> None:
     [
         ("partition-1", ["partition-1"]),
         (["partition-1"], ["partition-1"]),
-        ("Partition-1; partition-2", ["partition-1", "partition-2"]),
+        pytest.param(
+            "Partition-1; partition-2", ["partition-1", "partition-2"], id="text"
+        ),
         (["partition-1, 2"], ["partition-1", "partition-2"]),
-        ([1], ["partition-1"]),
+        pytest.param([1], ["partition-1"], id="number"),
         ("", []),
     ],
 )
-@pytest.mark.quick_cases(
-    "Partition-1; partition-2-expected2-ef21", "names4-expected4-plain"
-)
+@pytest.mark.quick_cases("text-ef21", "number-plain")
 def test_clients_are_evicted_by_name(
     feedback: str, names: Any, expected: list[str], tmp_path: Path
 ) -> None:

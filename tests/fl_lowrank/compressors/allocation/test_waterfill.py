@@ -303,8 +303,10 @@ def test_finer_step_wins_between_size_and_error_targets() -> None:
     assert error(x, send("waterfill(ratio=0.01, nmse=0.001)", x)) <= 0.001
 
 
-@pytest.mark.parametrize("shape", [(1_000_000, 3), (3, 1_000_000)])
-@pytest.mark.quick_cases("shape1")
+@pytest.mark.parametrize(
+    "shape", [(1_000_000, 3), pytest.param((3, 1_000_000), id="three rows")]
+)
+@pytest.mark.quick_cases("three rows")
 def test_the_encoder_knows_its_error_on_long_matrices(shape: tuple[int, int]) -> None:
     x = RNG.normal(shape[0], 1) @ RNG.child(1).normal(1, shape[1])
     x = x / x.std() + 0.045 * RNG.child(2).normal(*shape)

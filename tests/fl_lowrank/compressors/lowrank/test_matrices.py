@@ -90,9 +90,11 @@ def test_warm_started_powersgd_converges_to_the_optimum() -> None:
     assert all(after <= before + 1e-9 for before, after in pairwise(errors))
 
 
-@pytest.mark.parametrize("shape", [(32, 32), (20, 48), (48, 20)])
+@pytest.mark.parametrize(
+    "shape", [pytest.param((32, 32), id="square"), (20, 48), (48, 20)]
+)
 @pytest.mark.parametrize("num_iterations", [1, 3])
-@pytest.mark.quick_cases("1-shape0")
+@pytest.mark.quick_cases("1-square")
 def test_powersgd_replaces_a_stale_warm_start(
     shape: tuple[int, int], num_iterations: int
 ) -> None:
@@ -161,8 +163,10 @@ def test_zero_rows_and_columns_stay_zero(compressor: Compressor) -> None:
 
 
 @pytest.mark.parametrize("compressor", METHODS, ids=str)
-@pytest.mark.parametrize("shape", [(1000, 10), (10, 1000), (16, 3, 5, 5)])
-@pytest.mark.quick_cases("shape2-rsvd(rank=4)")
+@pytest.mark.parametrize(
+    "shape", [(1000, 10), (10, 1000), pytest.param((16, 3, 5, 5), id="convolution")]
+)
+@pytest.mark.quick_cases("convolution-rsvd(rank=4)")
 def test_bound_holds_for_tall_wide_and_convolution_shapes(
     compressor: Compressor, shape: tuple[int, ...]
 ) -> None:

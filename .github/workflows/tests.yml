@@ -41,6 +41,23 @@ jobs:
       - name: Check that the generated federations catch inserted faults
         run: .venv/bin/python -m tests.generated.faults
 
+  # What `pip install .` gets today, instead of the versions in constraints.txt.
+  newest:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Test with the newest versions
+        env:
+          OMP_NUM_THREADS: "1"
+        run: |
+          python -m pip install -e ".[dev]"
+          python -m pytest --numprocesses logical --dist loadfile
+
   test:
     strategy:
       fail-fast: false

@@ -164,9 +164,9 @@ class Results:
         directions = ("up",), ("down",), ("up", "down")
         return [f"{self.compute_ratio(*x, **settings):.0f}{TIMES}" for x in directions]
 
-    def count_minutes(self, **settings: object) -> float:
-        """Return the total duration of the runs with these settings."""
-        return sum(run["minutes"] for run in self._find_runs(settings))
+    def count_minutes(self) -> float:
+        """Return the total duration of the runs."""
+        return sum(run["minutes"] for run in self._runs)
 
     def _find_runs(self, settings: Settings) -> list[dict[str, Any]]:
         return [x for x in self._runs if x["settings"].items() >= settings.items()]

@@ -24,7 +24,7 @@ from . import (
 )
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .losses import MAX_POINTS_LOST, SCORES, list_losses, summarize_losses
-from .results import TIMES, Results, Settings, format_table
+from .results import SEEDS, TIMES, Results, Settings, format_table
 
 _LOSSES = "where-the-default-loses-accuracy"
 _HEADER = "Federation", "Total ratio", "Quality against plain Flower"
@@ -260,16 +260,15 @@ def summarize_main_costs(results: Mapping[str, Results]) -> str:
     """Return the README's items on the worst loss of accuracy, and on the CPU time."""
     worst = -min(map(fmean, list_losses(results).values()))
     brief = _format_range(training.list_cpu_factors(results["training"]), ".1f")
-    own, plain = (
-        results["whole-runs"].count_minutes(task="niid-bench", **side)
-        for side in SCORES["whole-runs"].sides
+    cnn = results["comparison"].divide(
+        ["seconds"], *SCORES["comparison"].sides, task="cifar10", seed=SEEDS[0]
     )
     return (
         f"- The default's {_link('worst measured loss', _LOSSES)} is "
         f"**{worst:.2f} points**, on a synthetic table with unscaled columns.\n"
         f"- With brief local training, a run takes **{brief} times** the uncompressed "
-        f"{_link('CPU time', 'accuracy-and-traffic')}; `niid-bench` takes "
-        f"{own / plain:.2f} times as long.\n"
+        f"{_link('CPU time', 'accuracy-and-traffic')}; the CIFAR-10 run above "
+        f"takes {cnn:.1f} times as long.\n"
     )
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from simulations.experiments import EXPERIMENTS
 
 from .policy import Setup
@@ -27,15 +25,13 @@ TASKS = {
 
 
 def measure(task: str, setting: str, seed: int) -> Figures:
-    """Train one row; return its accuracies, final loss, bytes and CPU seconds."""
-    begin = time.process_time()
+    """Train one row; return its mean and final accuracy, final loss, and bytes."""
     summary = simulate_run(EXPERIMENTS[task], setting, seed=seed)
     return {
         "accuracy": 100.0 * summary.last_accuracy,
         "final": 100.0 * summary.accuracy[-1],
         "loss": summary.loss[-1],
         "bytes": summary.bytes_up + summary.bytes_down,
-        "seconds": time.process_time() - begin,
     }
 
 

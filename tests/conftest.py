@@ -35,8 +35,6 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("fixed")
 
-#: A prime, so that the sampled cases vary in each of several parameters.
-SAMPLED = 7
 #: The default selection, as in pyproject.toml.
 QUICK_TIER = "not ci and not slow and not gpu"
 MODULE_OF_OTHER_TIER = re.compile(r"^pytestmark = \[?pytest\.mark\.(ci|slow)\b", re.M)
@@ -106,25 +104,19 @@ def pytest_pycollect_makeitem() -> Iterator[None]:
     return cases
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest deselects slow tests
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    """Mark all but one in `SAMPLED` cases of ``sampled`` tests as slow, and sort.
+    """Sort the tests, and relax the warnings of GPU tests.
 
     Tests marked as in ``slow(minutes=5)`` or ``ci(minutes=2)`` run first, so that no
     worker is still busy with one when the others finish. The rest keep their order, and
     so share fixtures. In tests marked ``gpu``, another package's warning is no error.
     """
-    cases: Counter[tuple[pytest.Item | None, str]] = Counter()
     ignored = [x for x in config.getini("filterwarnings") if x.startswith("ignore")]
     for item in items:
         if item.get_closest_marker("gpu"):
             item.add_marker(pytest.mark.filterwarnings(*GPU_WARNINGS, *ignored))
-        if item.get_closest_marker("sampled"):
-            if cases[item.parent, item.originalname] % SAMPLED:
-                item.add_marker(pytest.mark.slow)
-            cases[item.parent, item.originalname] += 1
     items.sort(key=_minutes, reverse=True)
 
 

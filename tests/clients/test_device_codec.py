@@ -206,7 +206,6 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
         assert torch.equal(found.reconstruct(layout_of(update))[name], x)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "spec",
     [
@@ -216,6 +215,7 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
         "budget(bytes=2000)",
     ],
 )
+@pytest.mark.quick_cases("waterfill(ratio=0.01, nmse=0.3)")
 def test_no_step_mixes_tensors_of_gpu_and_cpu(
     monkeypatch: pytest.MonkeyPatch, spec: str
 ) -> None:

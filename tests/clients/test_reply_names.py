@@ -216,7 +216,6 @@ def test_a_list_whose_array_may_be_personal_is_refused(sent, order, personal):
 
 
 @pytest.mark.ci
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.parametrize(
     "sent", [[W, A, B, ZEROS], [A, W, ONES, ZEROS], [ZEROS, V, V.T, LONG]]

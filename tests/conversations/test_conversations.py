@@ -10,7 +10,6 @@ from tests.conversations.listening import record_transcript, summary
 from tests.conversations.trainings import TRAININGS
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.quick_cases("importance", "consensus-compressed")
 def test_messages_match_the_golden_hashes(name: str) -> None:

@@ -28,7 +28,6 @@ from tests.support.instances import INSTANCES
 # --- schedule functions --------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cls", [Linear, Cosine, Exponential])
 @pytest.mark.parametrize(("start", "end"), [(0.5, 0.01), (1e-300, 1e300), (3, 3)])
 @pytest.mark.parametrize(("rounds", "begin"), [(2, 1), (100, 1), (7, 30)])

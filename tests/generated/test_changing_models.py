@@ -63,7 +63,6 @@ REGRESSIONS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("case", REGRESSIONS)
 def test_a_lost_reply_costs_no_further_exchange(front_end, case, tmp_path):

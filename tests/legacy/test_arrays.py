@@ -110,8 +110,8 @@ def test_a_strategy_that_returns_float64_costs_no_more_bytes():
     assert received == {"float32"}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("exact", [0, -3, [0], range(1), "0", np.array([0])])
+@pytest.mark.quick_cases("0_0")
 def test_exact_accepts_indices(exact):
     expected, _ = train(fedavg(), plain(), 1)
     strategy = Compressed(fedavg(), COARSE, exact=exact, downlink=None)
@@ -158,9 +158,11 @@ def measure_variate_error(uplink=COARSE, first_round=1, changes=None, **settings
     return max(errors)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("first_round", [1, 3])
-@pytest.mark.parametrize("changes", [{}, {"initial_parameters": None}])
+@pytest.mark.parametrize(
+    "changes", [pytest.param({}, id="default"), {"initial_parameters": None}]
+)
+@pytest.mark.quick_cases("default-1")
 def test_appended_control_variates_are_lossless(first_round, changes):
     assert measure_variate_error(COARSE, first_round, changes) < 1e-5
 

@@ -73,7 +73,6 @@ class Walking(NumPyClient):
         return [trained], message_api.num_examples(self.index), {}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", sorted(ATTACKS.keys() - OF_RECORDS - OF_METRICS))
 def test_the_bad_replies_of_the_message_api_are_discarded(name, caplog):
     def change(res):
@@ -139,7 +138,6 @@ def assert_discarded(proxies):
     return strategy
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", BAD_RESULTS)
 def test_a_bad_result_of_an_unwrapped_client_is_discarded(name):
     proxies = plain()[:1] + wrapped()[1:]
@@ -206,7 +204,6 @@ EDITS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", EDITS)
 def test_a_server_may_edit_a_result_before_the_others_have_arrived(name):
     class Editing(Server):

@@ -71,7 +71,6 @@ def top_k_model():
     return train(top_k_strategy(), wrapped(), 3)[0]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("app", APPS)
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 @pytest.mark.ci
@@ -97,8 +96,8 @@ def test_client_side_clipping_needs_the_mod_first(is_first, caplog):
     assert ("fixedclipping_mod comes before" in caplog.text) != is_first
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
+@pytest.mark.quick_cases("fn")
 def test_an_initial_model_from_a_client_is_counted_once(workflow):
     strategy = Compressed(fedavg(initial_parameters=None))
     run_server_app(strategy, APPS["mod"], 1, workflow)

@@ -159,7 +159,6 @@ def test_returned_deltas_arrive_as_with_plain_flower():
     assert max(ours.measure_error(round_) for round_ in (1, 2, 3)) < EXACT
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("accumulates", [False, True])
 @pytest.mark.ci
 def test_counts_arrive_as_with_plain_flower(accumulates):
@@ -189,8 +188,8 @@ def test_each_client_rounds_its_model_with_a_dither_of_its_own():
     assert len(dithers) > NUM_CLIENTS
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("preset", "target"), [("compact", 0.1), ("precise", 0.001)])
+@pytest.mark.quick_cases("compact-0.1")
 def test_a_preset_sets_the_target(preset, target):
     assert (
         target / 4.4 < federate(num_rounds=2, preset=preset).measure_error(2) < target
@@ -204,16 +203,18 @@ def test_control_variates_tighten_the_target():
     assert ours.measure_error(2) < 0.001 + EXACT
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("settings", "way"),
     [
-        ({"uplink": "identity()", "downlink": None}, "packed"),
+        pytest.param(
+            {"uplink": "identity()", "downlink": None}, "packed", id="identity"
+        ),
         ({"uplink": "identity()", "downlink": True}, "full"),
         ({"uplink": "identity()"}, "full"),
         ({"uplink": "f16()", "downlink": None, "feedback": "plain"}, "full"),
     ],
 )
+@pytest.mark.quick_cases("identity")
 def test_lossless_settings_give_the_plain_sum(settings, way):
     ours = federate(num_rounds=2, **settings)
     assert ours.list_ways(2) == [way, way]
@@ -268,7 +269,6 @@ def test_a_step_that_changes_a_hundredfold_is_fetched_in_full(before, after, cap
 
 
 @posix_only("fork")
-@pytest.mark.sampled
 @pytest.mark.parametrize("home", ["files", "context"])
 @pytest.mark.ci
 def test_omitted_bits_survive_the_process(home, tmp_path):
@@ -307,8 +307,8 @@ def on_second_request(mod):
     return on_client(1, [disturb, *BOTH_MODS])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("mod", [lose_state, fail, truncate_answer])
+@pytest.mark.quick_cases("lose_state")
 def test_an_overflow_without_all_bits_keeps_the_old_model(mod, caplog):
     ours = federate(jump_in(2), 4, mods=on_second_request(mod))
     assert list(ours.inner.means) == [1, 3, 4]
@@ -334,8 +334,8 @@ def test_a_coarse_sum_warns_and_is_used_only_above_its_noise(scale, is_used, cap
     assert ours.list_ways(3)[0] == "full"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("timeout", "expected"), [(50.0, 50.0), (None, 20.0)])
+@pytest.mark.quick_cases("50.0-50.0")
 def test_the_second_request_has_the_workflows_timeout(timeout, expected):
     limits = []
 
@@ -349,8 +349,8 @@ def test_the_second_request_has_the_workflows_timeout(timeout, expected):
     assert limits == [expected]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("position", [500, 0, 5, -1])
+@pytest.mark.quick_cases("500")
 def test_a_damaged_reply_is_a_dropout(position, caplog):
     def damage(message, context, app):
         reply = app(message, context)
@@ -369,7 +369,6 @@ def test_a_damaged_reply_is_a_dropout(position, caplog):
     assert "counts as a dropout" in warning
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("stage", ["setup", "collect_masked_vectors", "unmask"])
 @pytest.mark.ci
 def test_a_dropout_leaves_the_mean_of_the_others(stage):
@@ -388,8 +387,8 @@ def test_a_dropout_leaves_the_mean_of_the_others(stage):
     assert ours.measure_error(3) < 0.02
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("halted", [1, 3])
+@pytest.mark.quick_cases("1")
 def test_a_halted_round_keeps_the_model(halted):
     def work(arrays, client, round_):
         if round_ == halted and client > 0:
@@ -402,8 +401,8 @@ def test_a_halted_round_keeps_the_model(halted):
     assert ours.measure_error(halted + 1) < 0.011
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["request", "reply"])
+@pytest.mark.quick_cases("request")
 def test_a_masked_message_that_arrives_twice_counts_once(kind):
     class Repeating(Faults):
         is_due = False
@@ -457,9 +456,9 @@ def clip_on_server(strategy):
     return DifferentialPrivacyServerSideFixedClipping(strategy, 0.0, 5.0, NUM_CLIENTS)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("outer", [clip_on_server, Scaling])
 @pytest.mark.parametrize("uplink", ["identity()", "auto"])
+@pytest.mark.quick_cases("identity()-clip_on_server")
 def test_a_sum_that_an_outer_wrapper_has_changed_is_discarded(outer, uplink, caplog):
     ours = federate(
         num_rounds=4, wrap=lambda s: outer(Compressed(s, uplink, downlink=True, seed=0))
@@ -508,7 +507,6 @@ def test_packed_arrays_work_inside_an_outer_wrapper(caplog):
     assert not list_warnings(caplog)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("ranges", "way"),
     [
@@ -563,16 +561,16 @@ def mask_training_first(message, context, app):
     return app(message, context)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("mods", "words"),
     [
-        ([secaggplus_mod], "is not wrapped"),
+        pytest.param([secaggplus_mod], "is not wrapped", id="not wrapped"),
         ([secaggplus_mod, CompressionMod()], "secaggplus_mod comes before"),
         ([mask_training_first, CompressionMod()], "found no masked arrays"),
         ([report_old_release, *BOTH_MODS], "older than 0.13"),
     ],
 )
+@pytest.mark.quick_cases("not wrapped")
 def test_a_client_takes_part_uncompressed(mods, words, caplog):
     ours = federate(jump_in(2), mods=on_client(1, mods))
     assert ours.count_fetched(2) > 0
@@ -643,7 +641,6 @@ class Bypassing(Pushing):
         return cls.pull_messages(self.grid, cls.push_messages(self.grid, messages))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("other", [Pushing, Bypassing])
 def test_another_grid_passes_untouched_with_one_warning(other, caplog):
     def workflow(grid, context):
@@ -656,8 +653,8 @@ def test_another_grid_passes_untouched_with_one_warning(other, caplog):
     assert "continues without compression" in warning
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("key", ["MASKED_PARAMETERS", "MOD_RANGE", "STAGE"])
+@pytest.mark.quick_cases("MASKED_PARAMETERS")
 def test_a_flower_with_other_messages_passes_untouched(key, monkeypatch, caplog):
     monkeypatch.setattr(Key, key, "renamed")
     ours = federate()

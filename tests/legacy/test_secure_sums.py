@@ -48,15 +48,15 @@ def assert_true_gradients(outcome, round_, clients=range(NUM_CLIENTS)):
     np.testing.assert_allclose(outcome.inner.means[round_][0], wanted, atol=ROUNDING)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "options",
     [
-        {},
+        pytest.param({}, id="default"),
         {"mods": on_client(1, [secaggplus_mod])},
         {"uplink": "identity()", "downlink": "topk(fraction=0.1)"},
     ],
 )
+@pytest.mark.quick_cases("default")
 def test_neither_gradients_nor_weights_keep_the_downlinks_error(options, caplog):
     inner = KeepingModel(create_model(), fraction_evaluate=1.0)
     ours = federate(alternate, inner=inner, **options)
@@ -121,8 +121,9 @@ def test_a_nan_costs_only_its_round(caplog):
     assert all("NaN, or a wrapper" in text for text in warnings)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("mods", [BOTH_MODS, [secaggplus_mod]])
+@pytest.mark.parametrize(
+    "mods", [pytest.param(BOTH_MODS, id="both mods"), [secaggplus_mod]]
+)
 @pytest.mark.parametrize(
     "change",
     [
@@ -131,6 +132,7 @@ def test_a_nan_costs_only_its_round(caplog):
         pytest.param(lambda arrays: [*arrays, np.ones(3)], id="more"),
     ],
 )
+@pytest.mark.quick_cases("broadcast-both mods")
 def test_a_reply_of_other_shapes_than_most_is_a_dropout(change, mods, caplog):
     def work(arrays, client, round_):
         trained = take_steps()(arrays, client, round_)

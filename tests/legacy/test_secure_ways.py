@@ -56,8 +56,8 @@ def test_only_variances_and_many_zeros_cost_the_window():
         assert is_exact == (variances in ours.list_causes("down", str(i)))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("downlink", ["auto", None])
+@pytest.mark.quick_cases("auto")
 def test_integers_stay_exact_after_a_resume(downlink, tmp_path, monkeypatch):
     table = np.random.default_rng(0).integers(-25, 25, (64, 64))
     votes = np.random.default_rng(1).integers(-2, 3, table.shape)
@@ -82,7 +82,6 @@ def test_integers_stay_exact_after_a_resume(downlink, tmp_path, monkeypatch):
     np.testing.assert_allclose(ours.inner.means[4][2], table + 4 * votes, atol=ROUNDING)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("downlink", ["auto", "1: f16(); *: auto"])
 @pytest.mark.ci
 def test_compact_has_the_downlink_of_the_default(downlink):

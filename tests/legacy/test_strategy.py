@@ -56,7 +56,6 @@ STRATEGIES = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.quick_cases("FedAvg")
 def test_lossless_compression_trains_the_plain_model(name):

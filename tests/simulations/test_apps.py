@@ -188,8 +188,8 @@ def test_clients_find_importance_weights(tmp_path: Path) -> None:
     assert losses("first") == losses("again")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("strategy", ["fedavg", "fedavgm", "fedadam"])
+@pytest.mark.quick_cases("fedavg")
 def test_strategies_without_compression(tmp_path: Path, strategy: str) -> None:
     settings = _settings(
         out=str(tmp_path), uplink="none", strategy=strategy, server_lr=0.01

@@ -96,7 +96,6 @@ def test_the_last_value_wins_for_settings_that_are_not_compared() -> None:
     assert only.settings.num_rounds == 7
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("num_clients", [2, 3, 5, 7, 10, 64, 100])
 @pytest.mark.parametrize("num_gpus", [1, 2, 4])
 def test_gpu_share_fits_the_requested_number_of_clients(

@@ -398,9 +398,9 @@ def test_real_cifar_is_balanced_and_normalized(num_classes: int) -> None:
     assert data.train_x.std(dim=(0, 2, 3)).tolist() == pytest.approx([1] * 3, abs=1e-3)
 
 
-@pytest.mark.sampled
 @needs_data
 @pytest.mark.parametrize("name", LIBSVM_SHAPES)
+@pytest.mark.quick_cases("mushrooms")
 def test_real_libsvm_datasets_have_the_expected_shapes(name: str) -> None:
     num_rows, num_features = LIBSVM_SHAPES[name]
     data = load_dataset(name)

@@ -260,8 +260,8 @@ def test_a_restart_keeps_the_buffered_updates(at: int, tmp_path: Path) -> None:
     assert list(found.train_metrics_clientapp) == [1, 2, 3, 4]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("variant", [0, 1])
+@pytest.mark.quick_cases("0")
 def test_a_slow_link_does_not_delay_new_versions(variant: int) -> None:
     """One of four clients needs 80 s to send its update, the others 1 s."""
     up = [0.05, 4.0, 4.0, 4.0]

@@ -55,8 +55,8 @@ def custom_loop(grid: Grid, num_rounds: int, dropped: Iterable[int] = ()) -> np.
     return w
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
+@pytest.mark.quick_cases("ef")
 def test_a_strategy_over_the_grid_matches_compressed(feedback: str) -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), UPLINK, feedback)
     over_grid = train(FedAvg(), grid=grid, num_rounds=3)

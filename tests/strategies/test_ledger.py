@@ -74,11 +74,11 @@ class CountingGrid(LoopbackGrid):
         return replies
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("uplink", "inner", "fraction"),
     [(None, FedAvg, 1.0), (None, FedMedian, 0.5), ("topk(fraction=0.1)", FedAvg, 0.5)],
 )
+@pytest.mark.quick_cases("None-FedAvg-1.0")
 def test_ledger_equals_the_bytes_in_the_messages(
     uplink: str | None, inner: type[FedAvg], fraction: float
 ) -> None:

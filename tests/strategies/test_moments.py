@@ -54,16 +54,16 @@ def sgd(model: torch.nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("optimizer_of", "options"),
     [
-        (federation.adamw, {"moments": LOSSLESS}),
+        pytest.param(federation.adamw, {"moments": LOSSLESS}, id="adamw"),
         (sgd, {"moments": LOSSLESS}),
         (federation.adamw, {"moments": LOCAL}),
         (federation.adamw, {"moments": replace(LOSSLESS, first_period=2)}),
     ],
 )
+@pytest.mark.quick_cases("adamw")
 def test_one_client_matches_uninterrupted_local_training(
     optimizer_of: federation.Optimizer, options: dict[str, object]
 ) -> None:
@@ -158,8 +158,10 @@ def test_the_mean_includes_outliers_and_rarely_trained_weights() -> None:
     }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("periods", [(1, 1), (1, 2), (2, 1)])
+@pytest.mark.parametrize(
+    "periods", [pytest.param((1, 1), id="every round"), (1, 2), (2, 1)]
+)
+@pytest.mark.quick_cases("every round")
 def test_clients_may_order_their_parameters_differently(
     periods: tuple[int, int],
 ) -> None:
@@ -396,10 +398,10 @@ def test_moments_of_small_adapters_cost_fewer_bytes_than_the_adapters() -> None:
     assert min(sizes[2:]) > adapters, sizes
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("version", "supported"), [(2, None), (3, Moments()), (4, COMPACT)]
 )
+@pytest.mark.quick_cases("2-None")
 def test_moment_requests_match_the_clients_protocol_version(
     version: int, supported: Moments | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,7 +34,6 @@ def random_tensor(dtype: torch.dtype, size: int) -> torch.Tensor:
     return torch.frombuffer(raw, dtype=dtype) if raw else torch.empty(0, dtype=dtype)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [0, 1, 1000])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_round_trip_keeps_every_bit(dtype: torch.dtype, size: int) -> None:
@@ -94,7 +93,6 @@ def test_unsupported_dtype_is_rejected() -> None:
         decode_raw(bytes(8), torch.complex64)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_corrupted_bytes_decode_or_raise_wire_error(
     dtype: torch.dtype, mutations: Callable[..., Iterable[bytes]]

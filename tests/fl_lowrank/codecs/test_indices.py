@@ -59,7 +59,6 @@ def test_random_one_percent_set_is_near_the_entropy() -> None:
     assert data[0] == RICE
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "universe",
     [100, 10_000, UNIVERSE, pytest.param(10_000_000, marks=pytest.mark.slow)],
@@ -67,6 +66,7 @@ def test_random_one_percent_set_is_near_the_entropy() -> None:
 @pytest.mark.parametrize(
     "fraction", [1e-5, 1e-4, 1e-3, 0.01, 0.1, 0.3, 0.5, 0.7, 0.9, 0.999]
 )
+@pytest.mark.quick_cases("1e-05-100", "0.01-1048576", "0.3-10000", "0.7-100")
 def test_random_sets_are_near_the_entropy(universe: int, fraction: float) -> None:
     count = max(1, round(universe * fraction))
     data = check_round_trip(random_positions(universe, count), universe)
@@ -207,7 +207,6 @@ def test_formats_older_than_rice_codes_stay_readable(name: str, coded: str) -> N
     assert decode_indices(bytes.fromhex(coded), universe).tolist() == positions.tolist()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*PINNED, "long gaps", "dense"])
 def test_corrupted_bytes_decode_or_raise_wire_error(
     name: str, mutations: Callable[..., Iterable[bytes]]

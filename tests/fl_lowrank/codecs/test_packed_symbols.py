@@ -28,7 +28,6 @@ from tests.support.symbols import EIGHT_BIT_STREAMS, integers
 COUNT = 200_000
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [pytest.param(torch.int8, id="int8"), torch.int64])
 @pytest.mark.parametrize("name", EIGHT_BIT_STREAMS)
 @pytest.mark.quick_cases("laplace 12-int8")

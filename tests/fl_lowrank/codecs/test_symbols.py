@@ -32,7 +32,6 @@ def check_round_trip(symbols: NDArray[np.int64]) -> bytes:
     return data
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("count", [1000, 10_000, 1_000_000])
 @pytest.mark.parametrize("name", EIGHT_BIT_STREAMS)
 @pytest.mark.quick_cases("laplace 12-1000")
@@ -196,7 +195,6 @@ def test_bytes_are_pinned(name: str, coded: str) -> None:
     assert torch.equal(decode_symbols(bytes.fromhex(coded), len(symbols)), symbols)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["fixed", "varints", "ans", "tails", "wide"])
 def test_corrupted_bytes_decode_or_raise_wire_error(
     name: str, mutations: Callable[..., Iterable[bytes]]

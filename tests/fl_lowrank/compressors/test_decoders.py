@@ -14,7 +14,6 @@ from tests.support.instances import INSTANCES
 X = rng.stream(3).normal(24, 40)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
 def test_the_sender_reconstructs_what_the_receiver_decodes(

@@ -24,17 +24,20 @@ from tests.support.downlink_network import (
 )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("number", [0, 3])
 @pytest.mark.parametrize(
     ("spec", "nmse"),
     [
-        (DEFAULT_DOWNLINK, 5e-4),
+        pytest.param(DEFAULT_DOWNLINK, 5e-4, id="default"),
         ("topk(fraction=0.01)", 5e-4),
         ("budget(bytes=300)", 5e-4),
         ("waterfill(ratio=0.5)", 1e-7),
         ("w: waterfill(step=0.001); *: sign()", 1e-7),
     ],
+)
+@pytest.mark.quick_cases(
+    "default-0",
+    "waterfill(ratio=0.5)-1e-07-3",
 )
 def test_a_first_message_is_precise_whenever_a_client_joins(spec, nmse, number):
     network = Network(spec, 3)

@@ -29,7 +29,6 @@ def starts_from_zeros(message):
     return message.links[0].before == 0
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("cohort", "most"), [(60, 1), (57, 2), (20, 3)])
 def test_large_cohorts_share_their_encodings(cohort, most):
     network = Network(num_nodes=60)
@@ -114,7 +113,6 @@ def test_a_resume_without_references_costs_first_messages(damage, tmp_path):
         assert starts_from_zeros(network.messages["a"]) == (number == 1)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(7))
 @pytest.mark.parametrize("replays", [True, False])
 def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tmp_path):

@@ -34,9 +34,9 @@ def compressed(x: dict[str, Tensor], seed: int, spec: str) -> dict[str, Tensor]:
     return codec.decode(data, fll.model.layout_of(x))
 
 
-@pytest.mark.sampled
 @each_precision
 @pytest.mark.parametrize("spec", ["topk(fraction=0.2)", "ecsq(nmse=0.1)"])
+@pytest.mark.quick_cases("topk(fraction=0.2)-float16")
 def test_updates_are_conserved_up_to_rounding(precision: str, spec: str) -> None:
     """Sum of updates = applied + residual + small rounding errors.
 

@@ -158,7 +158,6 @@ def test_separate_inverts_coalesce(content: RecordDict) -> None:
     assert describe(separate(transmit(sent))) == before == describe(content)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("shape", "num_arrays", "objects"),
     [

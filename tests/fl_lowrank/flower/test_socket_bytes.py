@@ -19,12 +19,12 @@ def object_sizes(obj: Any) -> Iterator[int]:
         yield from object_sizes(child)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_arrays", "size"),
     [(0, 1), (1, 3), (122, 500), (100, 10_000), (2, 3_000_000)],
 )
 @pytest.mark.parametrize("coalesced", [False, True])
+@pytest.mark.quick_cases("False-0-1", "True-122-500")
 def test_all_objects_are_counted(num_arrays: int, size: int, coalesced: bool) -> None:
     arrays = {f"w{i}": Array(np.arange(i, i + size, 1.0)) for i in range(num_arrays)}
     content = RecordDict(

@@ -65,8 +65,10 @@ def summed(sent: dict[str, bytes], *, exact: bool = False) -> dict[str, Tensor]:
     return total
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("spec", [*SPECS, "all"])
+@pytest.mark.quick_cases(
+    "topk(fraction=0.1) >> natural()", 'budget(bytes=900, method="topk")'
+)
 def test_sum_of_messages(spec: str) -> None:
     sent = messages(2 * SPECS if spec == "all" else 5 * [spec])
     expected = [decoded(data) for data in sent.values()]

@@ -28,11 +28,11 @@ def tensors(draw: st.DrawFn, dtype: torch.dtype) -> torch.Tensor:
     return torch.tensor(signs * 2.0 ** random.uniform(low, high, shape), dtype=dtype)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "dtype", [torch.float32, torch.float64, torch.float16], ids=str
 )
 @given(data=st.data())
+@pytest.mark.quick_cases("torch.float32")
 def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> None:
     drawn = data.draw(st.lists(tensors(dtype), min_size=1, max_size=3))
     update = {str(i): x for i, x in enumerate(drawn)}

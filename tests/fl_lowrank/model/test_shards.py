@@ -84,8 +84,8 @@ def test_invalid_shard_size(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
         ModelCodec("f16()").encode(make_update(), {}, Rng(0))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("growth", [1.0, 1.1, 2.0])
+@pytest.mark.quick_cases("1.0")
 def test_size_target_holds_for_the_whole_message(
     monkeypatch: pytest.MonkeyPatch, growth: float
 ) -> None:
@@ -99,9 +99,9 @@ def test_size_target_holds_for_the_whole_message(
     assert nmse_of(data, update) < 1.1 * nmse_of(whole, update)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("growth", [1.0, 2.0])
 @pytest.mark.parametrize("nmse", [1e-4, 0.02, 0.3])
+@pytest.mark.quick_cases("0.0001-1.0")
 def test_error_target_holds_for_the_whole_message(growth: float, nmse: float) -> None:
     update = make_update(growth=growth)
     for spec in (f"waterfill(nmse={nmse})", f"waterfill(bytes=1000, nmse={nmse})"):
@@ -115,8 +115,8 @@ def test_message_grows_only_to_the_largest_size() -> None:
     assert 0.95 * 15_000 <= len(data) <= 15_000
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("overall", [0.8, 1.5, 4.0])
+@pytest.mark.quick_cases("0.8")
 def test_step_of_the_server_is_adjusted_to_the_size(overall: float) -> None:
     told, update = Waterfill(overall=overall), make_update()
     codec = ModelCodec("waterfill(bytes=15000)", told=told, share=1.0)
@@ -186,10 +186,10 @@ def test_threads_do_not_change_the_message() -> None:
     assert all(torch.equal(x, again[name]) for name, x in decoded.items())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "spec", ["waterfill(ratio=0.03)", "waterfill(nmse=0.001)", "ecsq(nmse=0.01)"]
 )
+@pytest.mark.quick_cases("waterfill(ratio=0.03)")
 def test_few_tensors_are_in_ram_at_a_time(spec: str) -> None:
     update, alive, most = make_update(), weakref.WeakValueDictionary(), [0]
 

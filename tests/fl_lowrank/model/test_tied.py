@@ -32,7 +32,6 @@ def encoded(
     return ModelCodec(spec, reads=TIED if tied else CLASSED).encode(x, {}, DRAWS)[0]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
 @pytest.mark.quick_cases("spherical(block=4)")
 def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> None:

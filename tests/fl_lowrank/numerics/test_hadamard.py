@@ -25,7 +25,6 @@ def matrix_of(d: int, rng: Rng) -> torch.Tensor:
     return torch.stack([rotate(row, rng) for row in eye], dim=1)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("order", [1, 2, 16, 64, *PALEY])
 def test_hadamard_matrices_are_orthonormal_and_flat(order: int) -> None:
     h = hadamard_matrix(order)
@@ -41,7 +40,6 @@ def test_rotation_is_orthogonal(d: int) -> None:
     assert torch.allclose(r @ r.T, torch.eye(d, dtype=torch.float64), atol=1e-12)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("d", LENGTHS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_rotate_back_inverts(d: int, dtype: torch.dtype) -> None:
@@ -123,8 +121,8 @@ def inputs(d: int) -> dict[str, torch.Tensor]:
     return dict(zip(("first", "last", "two", "normal"), x, strict=True))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("d", [2, 7, 11, 64])
+@pytest.mark.quick_cases("2")
 def test_moments_are_within_their_bounds(d: int) -> None:
     """Means of 100 draws, within 5 standard errors (false alarms: 3e-7 per check)."""
     n = window_length(d)

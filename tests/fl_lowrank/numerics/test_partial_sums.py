@@ -8,7 +8,6 @@ import torch
 import fl_lowrank as fl
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("spec", ["ecsq(nmse=0.1)", "topk(fraction=0.1)", "f16()"])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
 @pytest.mark.parametrize("is_transposed", [False, True])

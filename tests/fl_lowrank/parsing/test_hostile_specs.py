@@ -151,7 +151,6 @@ def deepest_specs() -> Iterator[str]:
             yield nested
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("spec", list(deepest_specs()))
 def test_deepest_specs_run_quickly(spec: str) -> None:
     """The work must not grow exponentially with depth."""

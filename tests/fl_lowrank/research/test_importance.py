@@ -63,9 +63,9 @@ class Quadratic:
         return w
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("d", [1, 2, 7, 60])
 @pytest.mark.parametrize("total", [None, 1.0, 3.5])
+@pytest.mark.quick_cases("None-1", "1.0-60")
 def test_a_separable_quadratic_is_solved_on_the_simplex(
     d: int, total: float | None
 ) -> None:
@@ -160,7 +160,6 @@ def test_solution_is_as_good_as_grid_search(per_tensor: bool) -> None:
     assert phi(w) > optimum - 0.05 * (ones - optimum)  # the grid is near the optimum
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "domain", [Simplex(), Simplex(1.0), Cube(), Simplex(None, 0.1)]
 )

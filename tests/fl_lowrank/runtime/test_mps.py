@@ -57,7 +57,6 @@ X = stream(1).normal(24, 20)
 UPDATE = {"weight": X, "bias": stream(2).normal(24), "frozen": torch.zeros(5)}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
 @pytest.mark.quick_cases(
     "induced(biased=topk(k=9) >> natural(), unbiased=natural_stochastic())"

@@ -119,7 +119,6 @@ def test_bare_budget_covers_all_float_tensors() -> None:
     assert read == [group.names for group in groups]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "spec",
     [

@@ -154,8 +154,8 @@ def test_tables_are_aligned() -> None:
     assert len(lines[0]) < 75
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("width", [80, 100, 200])
+@pytest.mark.quick_cases("80")
 def test_tables_fit_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
     x = fll.rng.stream(43).normal(64, 2048)

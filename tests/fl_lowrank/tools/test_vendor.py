@@ -43,8 +43,8 @@ def test_copy_keeps_the_version_that_it_was_made_from(
     assert runpy.run_path(str(module))["VERSION"] == "9.8.7"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["rng.py", "notes.txt"])
+@pytest.mark.quick_cases("rng.py")
 def test_only_an_unchanged_copy_is_replaced(app: Path, name: str) -> None:
     copy = vendor.vendor(app)
     compiled = copy / "__pycache__" / "rng.pyc"  # created when the app runs

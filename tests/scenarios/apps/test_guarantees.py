@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.list_apps import APIS, ListApp, average
 
-pytestmark = [pytest.mark.ci, pytest.mark.sampled, pytest.mark.parametrize("api", APIS)]
+pytestmark = [pytest.mark.ci, pytest.mark.parametrize("api", APIS)]
 
 
 def normal(shape, *seed):
@@ -166,14 +166,15 @@ def test_the_ledger_names_control_variates(api):
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam", "none"])
 def test_small_weights_are_uneven_unless_they_collapse(api, optimizer):
-    is_large = normal(WEIGHTS.shape, 10) > 0.5
+    weights = normal((320, 320), 0)  # the size floor would keep a small array precise
+    is_large = normal(weights.shape, 10) > 0.5
 
     def train(model, client, round_):
-        noise = normal(WEIGHTS.shape, 11, client, round_)
+        noise = normal(weights.shape, 11, client, round_)
         factor = {"sgd": 0.8, "adam": 0.2 * noise, "none": 1.0 + 0.8 * noise}[optimizer]
         return [np.where(is_large, model[0] + 0.05 * noise, factor * model[0])]
 
-    initial = np.where(is_large, WEIGHTS, 1e-4 * WEIGHTS)
+    initial = np.where(is_large, weights, 1e-4 * weights)
     found = ListApp([initial], train, average, 4, 2).run(api, {})
     for link in ("up", "down"):
         reasons = found.list_reasons(link)["0"]

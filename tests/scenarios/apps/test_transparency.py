@@ -97,7 +97,6 @@ class CustomMean(FedAvg):
         return record_of(**means), MetricRecord()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("make", "metrics_of"),
     [
@@ -120,7 +119,6 @@ def test_mismatched_metric_keys_raise_as_in_plain_flower() -> None:
             train(strategy, reporting(f1_of_classes)(mods))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("undefined", [1, NUM_NODES])
 @pytest.mark.parametrize("make", [FedAvg, FedMedian, Overriding])
 def test_a_nan_metric_does_not_discard_an_update(

@@ -83,7 +83,6 @@ def average_to_float32(model: Model, replies, round_: int) -> Model:
     return [x.astype(np.float32) for x in average(model, replies, round_)]
 
 
-@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(("size", "dtype"), [(5.0, np.float32), (1e7, np.float64)])
 def test_large_masks_are_lossless_and_the_log_says_why(api, size, dtype):
@@ -116,7 +115,6 @@ def clip(returns_deltas: bool, bound: float):
     return train
 
 
-@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize("returns_deltas", [False, True])
 def test_updates_that_clients_have_clipped_arrive_within_the_bound(api, returns_deltas):
@@ -198,7 +196,6 @@ def adam(model: Model, client: int, round_: int) -> Model:
     return [w, m, v]
 
 
-@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize("is_warm", [False, True])
 def test_both_moments_of_an_optimizer_are_lossless(api, is_warm):
@@ -215,7 +212,6 @@ def test_both_moments_of_an_optimizer_are_lossless(api, is_warm):
 ORDER = [1, 0, 5, 4, 3, 2]
 
 
-@pytest.mark.sampled
 @both_apis
 def test_a_reply_in_another_order_is_compressed_like_the_ordinary_one(api):
     def train(model: Model, client: int, round_: int) -> Model:
@@ -260,7 +256,6 @@ def test_clients_that_pick_different_sources_are_averaged_correctly():
     np.testing.assert_allclose(found.arrays["w"].numpy(), expected, atol=1e-6)
 
 
-@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(
     "first", [[draw(7)[1], *INITIAL], [*draw(7)[2:4], *INITIAL], [np.zeros(1, "f")], []]
@@ -284,7 +279,6 @@ def test_a_large_model_may_follow_a_placeholder():
     np.testing.assert_allclose(found, large, rtol=1e-6)
 
 
-@pytest.mark.sampled
 @both_apis
 @pytest.mark.parametrize(
     "describe",
@@ -369,7 +363,6 @@ def prune_until(last_round: int):
     return train
 
 
-@pytest.mark.sampled
 @both_apis
 def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
     plain, found = ShortApp(INITIAL, prune_until(4)).compare(api)
@@ -400,7 +393,6 @@ def test_the_table_explains_weights_that_are_viewed_as_integers(api):
     assert re.search(r"downlink +'2' .* exact +integer", table)
 
 
-@pytest.mark.sampled
 @both_apis
 def test_a_small_model_is_explained_without_a_warning(api, caplog):
     app = ListApp([INITIAL[1]], lambda model, *_: [0.9 * model[0]])

@@ -65,7 +65,6 @@ def run(strategy: Compressed, num_rounds: int = 1) -> Result:
     return train(strategy, app(), arrays=MODEL, num_rounds=num_rounds)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 @pytest.mark.parametrize("uplink", ["identity()", COARSE, "powersgd(rank=1)"])
 def test_every_array_keeps_name_order_shape_and_dtype(
@@ -94,7 +93,6 @@ def test_identity_uplink_returns_the_mean_of_every_array() -> None:
             np.testing.assert_allclose(value, expected, rtol=precision, atol=1e-7)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 def test_statistics_and_integers_are_exact_whatever_the_compressor(
     feedback: str,

@@ -34,7 +34,6 @@ def run(
     return {name: array.numpy() for name, array in result.arrays.items()}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "frozen",
     [UNIFORM[0], np.append(np.abs(UNIFORM[0]), np.float32(-1e-5))],
@@ -46,7 +45,6 @@ def test_quantized_extremes_are_not_taken_for_clamping(frozen: np.ndarray) -> No
     assert np.abs(final["head"] - UNIFORM[1]).mean() > 0.01
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
 @pytest.mark.parametrize(
     ("on_server", "on_client"),

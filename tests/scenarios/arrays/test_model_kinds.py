@@ -99,7 +99,6 @@ def test_means_of_integer_arrays_keep_their_fraction(
     assert found == {"w": [0.75] * 3, "counts": [1.5, 7.0], "new": [1.5, 7.0]}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("downlink", [None, "ecsq(nmse=0.1)"])
 @pytest.mark.parametrize("exact", [(), ("mask", "limits")])
 def test_constant_and_exact_arrays_may_hold_nan_and_infinity(
@@ -303,7 +302,6 @@ def test_partly_zero_deltas_are_compressed(factor: float) -> None:
     assert 8 * last["bytes_up"] < last["bytes_up_dense"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "make",
     [

@@ -69,7 +69,6 @@ def remaining(arrays: ArrayRecord) -> float:
     return now / first
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("inner", "feedback"), [(FedAvg, "ef"), (FedAvg, "ef21"), (FedMedian, "ef")]
 )
@@ -95,7 +94,6 @@ def test_many_shards_train_like_one(
     assert sent == pytest.approx(expected_sent, rel=0.05)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("inner", [FedMedian, FedTrimmedAvg])
 def test_coordinatewise_strategies_never_hold_all_replies(
     tmp_path: Path, inner
@@ -170,7 +168,6 @@ def test_resumed_run_equals_an_uninterrupted_one(tmp_path: Path) -> None:
         assert np.array_equal(resumed.arrays[name].numpy(), array.numpy())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("part", ["residual", "reference"])
 @pytest.mark.parametrize(
     "error", [RuntimeError("killed"), OSError(errno.ENOSPC, "No space left")], ids=str

@@ -107,7 +107,6 @@ def test_a_tied_array_costs_almost_no_bytes(settings: dict[str, Any]) -> None:
         assert sent < 1.02 * alone + 100 * NUM_NODES * NUM_ROUNDS
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.parametrize("make", [lambda: tied, untying, lambda: untying(2)])
 def test_tied_arrays_train_as_if_both_were_sent(

@@ -62,7 +62,6 @@ def assert_only_trained_entries_differ(model, start=START):
         np.testing.assert_array_equal(model[name][untouched], x[untouched], name)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "plain"])
 @pytest.mark.parametrize("uplink", list_examples_beyond([]))
 def test_every_compressor_keeps_untouched_lines(uplink, feedback):

@@ -72,7 +72,6 @@ def run(
 SPARSE = "topk(fraction=0.01)"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("step", "names", "rule"),
     [
@@ -94,7 +93,6 @@ def test_a_rule_that_names_an_array_wins(
         assert without_rule > 12
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("step", "names", "rule", "harms"),
     [

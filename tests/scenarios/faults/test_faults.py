@@ -118,7 +118,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", FAULTS)
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_a_fault_costs_at_most_its_own_update(feedback, name):
@@ -128,7 +127,6 @@ def test_a_fault_costs_at_most_its_own_update(feedback, name):
     assert found == Federation(feedback, schedule_faults(simple, simple)).train(6)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("feedback", "memory", "in_files"),
     [(*m, True) for m in METHODS[:2]] + [(*m, False) for m in METHODS],

@@ -305,7 +305,6 @@ def test_a_client_answers_a_forged_request_or_says_why_not(changes):
     assert not errors
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("server", ["mean", "custom"])
 @pytest.mark.parametrize("bound", [1e300, 1e10])
 def test_a_range_that_moves_the_model_far_is_rejected(server, bound):
@@ -315,7 +314,6 @@ def test_a_range_that_moves_the_model_far_is_rejected(server, bound):
     assert np.abs(model["w"].numpy() - MODEL["w"]).max() < 0.2
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("server", ["mean", "custom"])
 @pytest.mark.parametrize(("value", "replaced"), [(1e17, 0.0), (1.0, -1e17)])
 def test_a_correction_that_moves_the_model_far_is_rejected(server, value, replaced):

@@ -93,7 +93,6 @@ MISTAKES: dict[str, tuple[Callable[[Message], object], str]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "feedback"), list(zip(MISTAKES, cycle(["ef", "ef21"]), strict=False))
 )
@@ -119,7 +118,6 @@ def test_the_run_continues_without_a_faulty_client(name: str, feedback: str) -> 
     assert all(reason in line for line in warnings)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.parametrize("metric", [{"more": 1.0}, {"loss": [0.0, 1.0]}])
 def test_odd_metrics_do_not_discard_an_update(

@@ -73,7 +73,6 @@ def pickle_and_load(value: object) -> object:
     return pickle.loads(pickle.dumps(value))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("shard_bytes", ["16", ""])
 @pytest.mark.parametrize(
     "make",

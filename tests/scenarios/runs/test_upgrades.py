@@ -39,7 +39,6 @@ pytestmark = pytest.mark.ci
 UPLINK = "*: topk(fraction=0.5)"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("feedback", "memory", "lost", "usable"),
     [
@@ -171,7 +170,6 @@ def test_symbols_are_packed_only_if_all_clients_support_it(
     assert write.called == (mod is CompressionMod)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("classed", [False, True])
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_classed_symbols_are_used_only_if_the_receiver_supports_them(

@@ -52,7 +52,6 @@ def create_app(folder):
     return app
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("num_shards", [1, NUM_ARRAYS])
 def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     model_bytes = 4 * NUM_ARRAYS * np.prod(SHAPE)
@@ -127,7 +126,6 @@ def test_a_new_reference_is_not_read_again_to_store_it(tmp_path, monkeypatch) ->
     assert reads_by_call == [0] * 3 * (1 + NUM_CLIENTS)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("strategy", [FedAvg, FedMedian])
 @pytest.mark.parametrize("shard_bytes", ["", "250000"])
 def test_no_array_waits_for_the_garbage_collector(

@@ -46,7 +46,6 @@ def run(
     return result, grid, seen
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_uplink_none_equals_the_plain_strategy_bit_for_bit(name: str) -> None:
     make = STRATEGIES[name]

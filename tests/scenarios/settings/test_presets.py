@@ -20,7 +20,6 @@ from tests.support.small_runs import app_of, record_of, train
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "front_end", ["Compressed", "CompressedGrid", "legacy", "FedBuff"]
 )
@@ -34,7 +33,6 @@ def test_the_compact_preset_sends_less_in_both_directions(front_end, tmp_path) -
         assert 0 < compact.round(3)[key] < 0.8 * default.round(3)[key]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("size", [1.0, 0.3, 4.0])
 def test_large_updates_do_not_make_the_compact_preset_costlier(size: float) -> None:
     def count_bytes(preset: str) -> int:

@@ -141,7 +141,6 @@ REJECTED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]
 ]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("inner", "wrong", "advice", "right"), REJECTED)
 def test_the_settings_that_an_error_recommends_train(
     inner: Callable[[], Strategy],

@@ -70,7 +70,6 @@ def models(
     return seen
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("num_nodes", [1, 2, NUM_NODES])
 @pytest.mark.parametrize("key", ["lr", "no such key"])
 def test_a_large_learning_rate_increase_rejects_no_client(

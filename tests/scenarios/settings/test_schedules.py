@@ -34,7 +34,6 @@ KEPT = [30, 24, 18, 12, 6, 6, 6]
 UPLINK = "*: topk(fraction=linear(1.0, 0.2, rounds=5))"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_bytes_follow_the_schedule(feedback: str) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)

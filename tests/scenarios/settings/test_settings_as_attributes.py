@@ -17,7 +17,6 @@ pytestmark = pytest.mark.ci
 TOPK = "*: topk(fraction=0.2)"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings",
     [
@@ -78,7 +77,6 @@ def test_an_assignment_during_a_run_is_reported(caplog):
     assert "uplink was set after the run had started" in caplog.text
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["seed", "checkpoint", "memory", "ledger"])
 def test_a_shadowed_attribute_is_reported_once_when_read(name, caplog):
     inner = FedAvg()

@@ -172,8 +172,8 @@ def test_two_thousand_mixing_steps_preserve_the_mean(name: str) -> None:
     assert found < _ROUNDING_ERROR
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.quick_cases("consensus")
 def test_every_algorithm_learns(name: str) -> None:
     training = LocalTraining(settings(topology="cycle:4", lr=0.3, **ALGORITHMS[name]))
     for _ in range(60):
@@ -185,8 +185,8 @@ def test_every_algorithm_learns(name: str) -> None:
     assert found["accuracy"] == pytest.approx(sum(found["accuracy_agents"]) / 4)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.quick_cases("consensus")
 def test_runs_are_reproducible(name: str) -> None:
     first, again = (
         LocalTraining(settings(topology="cycle:4", **ALGORITHMS[name]))

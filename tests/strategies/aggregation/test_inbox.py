@@ -82,7 +82,6 @@ def check(
     assert all(f"partition-{bad}" in line and reason in line for line in rejections)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "feedback"), list(zip(ATTACKS, cycle(["ef", "ef21"]), strict=False))
 )
@@ -294,7 +293,6 @@ def test_an_unrequested_sketch_is_checked_against_the_norm_limit(
     check(with_lossy(data), "the norm of its update", "plain", NUM_ROUNDS, BAD, inner)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("key", ["", "x" * 1000, 5, "partition-0", "1²3", "\0\n", None])
 def test_a_malicious_registration_does_not_affect_other_clients(key: object) -> None:
     def tamper(message, context, call_next):  # type: ignore[no-untyped-def]

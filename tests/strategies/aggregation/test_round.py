@@ -35,7 +35,10 @@ from tests.support.small_runs import (
 )
 
 UPLINK = "*: topk(fraction=0.2)"
-LOSSLESS = ({"uplink": "identity()"}, {"uplink": "identity()", "feedback": "plain"})
+LOSSLESS = (
+    pytest.param({"uplink": "identity()"}, id="ef"),
+    pytest.param({"uplink": "identity()", "feedback": "plain"}, id="plain"),
+)
 
 
 def varying(partition: int, round_: int) -> int:
@@ -177,8 +180,8 @@ class CustomMean(FedAvg):
         return record_of(w=mean), MetricRecord()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", [FedAvg, FedMedian, CustomMean])
+@pytest.mark.quick_cases("FedAvg")
 def test_a_client_may_have_no_examples_in_a_round(make: type[FedAvg]) -> None:
     """Its weight in a weighted mean is zero, but other strategies may use its model."""
 
@@ -232,7 +235,6 @@ def test_moments_tolerate_changing_example_counts() -> None:
     assert changed == pytest.approx(baseline, rel=1e-2)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("settings", LOSSLESS)
 def test_a_strategy_may_keep_updates_for_a_later_round(settings) -> None:
     """Like FedBuff, this strategy makes one step from the updates of two rounds."""
@@ -384,8 +386,8 @@ class Blocks(FedAvg):
         return ArrayRecord({**self.model, **arrays}), metrics
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("settings", LOSSLESS)
+@pytest.mark.quick_cases("ef")
 def test_each_round_may_train_other_arrays(settings) -> None:
     names = ("common", *(f"block{i}" for i in range(4)))
     plain, compressed = plain_and_compressed(

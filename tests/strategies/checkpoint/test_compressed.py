@@ -72,11 +72,11 @@ def interrupted(make: Any, path: Path, *, at: int, num_rounds: int) -> Result:
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "feedback"),
     list(zip(INNERS, cycle(["ef21", "ef", "plain"]), strict=False)),
 )
+@pytest.mark.quick_cases("fedavg-ef21")
 def test_a_resumed_run_equals_an_uninterrupted_one(
     name: str, feedback: str, tmp_path: Path
 ) -> None:

@@ -76,8 +76,8 @@ def test_what_an_earlier_release_left_out_is_named() -> None:
     assert "does not hold SimpleNamespace.best, so" in lines[0]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["DiLoCo", *LINEAR, *OTHERS])
+@pytest.mark.quick_cases("DiLoCo", "Krum", "adaptive clipping")
 def test_built_in_strategy_loses_nothing(name: str) -> None:
     make = (LINEAR | OTHERS | {"DiLoCo": DiLoCo})[name]
     used = make()

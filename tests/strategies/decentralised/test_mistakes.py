@@ -87,8 +87,8 @@ def change_metrics(change: Callable[[MetricRecord], None]) -> Any:
     return change_replies(changed)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("value", [1e200, -1e308, np.inf, np.nan, 2**62])
+@pytest.mark.quick_cases("1e+200")
 def test_overflowing_metric_does_not_end_the_run(value: float) -> None:
     mod = change_metrics(lambda record: record.update(error=value, loss=value))
     app = App(mods=[ConsensusMod(), mod])

@@ -78,7 +78,6 @@ def ef21() -> Mod:
     return replace_update(make)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "feedback"),
     list(zip([*LINEAR, *OTHERS], cycle([ef21, plain]), strict=False)),
@@ -130,8 +129,8 @@ def train_with_local_dp(
     return train(strategy, app, num_rounds=num_rounds)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
+@pytest.mark.quick_cases("plain")
 def test_local_dp_noise_reaches_the_global_model(feedback: str) -> None:
     """Only noisy updates are compressed, so any compressor preserves the privacy."""
     expected = train_with_local_dp(50.0, None, feedback)

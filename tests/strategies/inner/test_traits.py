@@ -56,7 +56,6 @@ class Delegating(Strategy):
         self.strategy.summary()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
 @pytest.mark.quick_cases("FedAvg")
 def test_lossless_uplink_preserves_every_strategys_result(name: str) -> None:
@@ -267,8 +266,8 @@ def test_settings_that_could_undo_clipping_are_rejected(
         Compressed(make(), uplink, feedback, linear=linear)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("wrapped", [False, True])
+@pytest.mark.quick_cases("False")
 def test_the_metrics_function_sees_every_reply_once_a_round(wrapped: bool) -> None:
     calls: list[list[float]] = []
 

@@ -28,7 +28,6 @@ from tests.support.small_runs import (
 )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "downlink",
     [DOWNLINK, "*: dither(nmse=0.2)", "*: topk(fraction=0.3) >> natural()", "sign()"],
@@ -91,10 +90,10 @@ def test_received_model_is_close_to_the_global_model() -> None:
     assert 0.0 < max(errors) <= np.sqrt(1 / 9) * 1.0001
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "downlink", [None, "identity()", "*.bias: exact(); *: exact()"]
 )
+@pytest.mark.quick_cases("None")
 def test_messages_are_unchanged_without_downlink_compression(
     downlink: str | None,
 ) -> None:

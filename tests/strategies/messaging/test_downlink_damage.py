@@ -19,7 +19,6 @@ from tests.support.small_runs import NUM_NODES, initial_arrays, train
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("what", ["head", "payload", "cut", "empty"])
 def test_a_corrupted_broadcast_costs_one_update(what: str) -> None:
     grid = RecordingGrid()

@@ -41,7 +41,6 @@ def adam() -> FedAdam:
 INNERS = {"fedavg": lambda: inner(0.5), "fedadam": adam}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", INNERS)
 def test_resumed_run_equals_an_uninterrupted_run(name: str, tmp_path: Path) -> None:
     def make(path: Path | None) -> Compressed:

@@ -27,7 +27,6 @@ def record_broadcasts(nodes):
     return broadcasts
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("style", ["together", "one by one", "resumed"])
 def test_first_messages_stop_when_all_clients_attend_again(tmp_path, style):
     nodes = LoopbackGrid(app_of(shrink), MAX_ENCODINGS + 4)

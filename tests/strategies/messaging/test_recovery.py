@@ -122,7 +122,6 @@ def rotated(num_rounds: int) -> np.ndarray:
     return q
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("make", [FedAvg, FedMedian])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 @pytest.mark.usefixtures("both_shard_sizes")
@@ -152,7 +151,6 @@ def test_array_that_must_be_lossless_is_named(
     assert lost <= 3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("stop", [1, 2, 3, 4])
 def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) -> None:
     def run(*ends: int) -> np.ndarray:
@@ -206,7 +204,6 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
     assert sum(row["bytes_up"] > zeros.nbytes for row in rounds) == num_failures - 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("wraps_grid", [False, True])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 def test_clients_that_need_the_exact_global_model_lose_one_round(

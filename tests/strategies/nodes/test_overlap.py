@@ -46,17 +46,17 @@ def observable_results(strategy: Compressed, result: Result) -> list[object]:
     return [rows, *tables, [a.data for a in result.arrays.values()]]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("inner", "settings"),
     [
-        (FedAvg, {"downlink": "*: natural()"}),
+        pytest.param(FedAvg, {"downlink": "*: natural()"}, id="FedAvg"),
         (lambda: FedAvg(fraction_train=0.7, fraction_evaluate=0.4), {}),
         (FedAdam, {"feedback": "ef21", "uplink": "*: topk(fraction=0.3)"}),
         (Krum, {}),
         (FedAvg, {"uplink": None}),
     ],
 )
+@pytest.mark.quick_cases("FedAvg")
 def test_pipelining_does_not_change_the_results(
     inner: Callable[[], Strategy],
     settings: dict[str, Any],
@@ -100,8 +100,10 @@ def test_a_round_takes_one_round_trip(
     assert 7 * SECONDS <= grid.now < 8 * SECONDS
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("lost", [(3, 0), (4, 0), (5, 0), (6, 0)])
+@pytest.mark.parametrize(
+    "lost", [pytest.param((3, 0), id="first lost message"), (4, 0), (5, 0), (6, 0)]
+)
+@pytest.mark.quick_cases("first lost message")
 def test_a_lost_reply_does_not_affect_other_messages(
     lost: tuple[int, int],
     deployed: Callable[..., Network],
@@ -154,15 +156,17 @@ def aggregate_metrics(contents: list[Any], key: str) -> MetricRecord:
     return MetricRecord({"mean": 1.0})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("inner", "options"),
     [
-        (FedAvg, {"should_stop": lambda number, result: False}),
+        pytest.param(
+            FedAvg, {"should_stop": lambda number, result: False}, id="should_stop"
+        ),
         (Overriding, {}),
         (lambda: FedAvg(evaluate_metrics_aggr_fn=aggregate_metrics), {}),
     ],
 )
+@pytest.mark.quick_cases("should_stop")
 def test_evaluation_is_not_deferred_if_user_code_reads_it(
     inner: Callable[[], Strategy],
     options: dict[str, Any],

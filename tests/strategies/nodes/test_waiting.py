@@ -30,7 +30,6 @@ from tests.support.small_runs import (
 pytestmark = pytest.mark.ci
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("timeout", [None, 3600.0, 20.0, 7.0, 0.0])
 @pytest.mark.parametrize("late", [0.0, 2.5, 14.0])
 def test_send_and_receive_returns_flowers_replies_no_later(

@@ -45,11 +45,10 @@ def downlink_fraction(strategy: Compressed, last: int = 0) -> float:
     return float(sent / dense)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("size", "settings", "is_whole"),
     [
-        (10_000, {}, False),
+        pytest.param(10_000, {}, False, id="default"),
         (10_000, {"uplink": "identity()"}, True),
         (10_000, {"uplink": None}, True),
         (10_000, {"downlink": None}, True),
@@ -57,6 +56,7 @@ def downlink_fraction(strategy: Compressed, last: int = 0) -> float:
         (10_000, {"uplink": "identity()", "downlink": True}, False),
     ],
 )
+@pytest.mark.quick_cases("default")
 def test_downlink_is_compressed_by_default_if_the_uplink_is(
     size: int, settings: dict[str, Any], is_whole: bool
 ) -> None:

@@ -150,15 +150,15 @@ class Unprompted(legacy.Quadratic):
         return super().fit(parameters or legacy.initial_model(), config)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("connect", "options", "cause"),
     [
-        (legacy.plain, {}, Cause.NOT_REGISTERED),
+        pytest.param(legacy.plain, {}, Cause.NOT_REGISTERED, id="not registered"),
         (legacy.wrapped, {"initial_parameters": NO_MODEL}, Cause.NO_ARRAYS),
         (legacy.wrapped, {"initial_parameters": None}, Cause.MODEL_FROM_CLIENT),
     ],
 )
+@pytest.mark.quick_cases("not registered")
 def test_an_uncompressed_legacy_result_has_one_cause(connect, options, cause):
     strategy = Compressed(legacy.fedavg(**options), downlink=None, seed=0)
     legacy.train(strategy, connect(Unprompted), 2)

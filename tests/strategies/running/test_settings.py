@@ -170,7 +170,6 @@ def test_decentralised_strategies_reject_unmatched_patterns() -> None:
 # --- eviction -------------------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
 @pytest.mark.parametrize(
     ("names", "expected"),

@@ -52,8 +52,8 @@ def ranks(payload: Payload) -> list[int]:
     return payload.tensor("matrices").view(-1, 4)[:, 3].tolist()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("ratio", [0.01, 0.05, 0.3])
+@pytest.mark.quick_cases("0.01")
 def test_messages_meet_the_size_target(ratio: float) -> None:
     for x in (low_rank(200, 300, 4), RNG.normal(60_000), RNG.normal(250, 240) ** 5):
         payload, state = Waterfill(ratio=ratio).encode(x, {}, RNG)

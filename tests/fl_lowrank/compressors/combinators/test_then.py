@@ -27,7 +27,6 @@ from fl_lowrank.errors import InputError, SettingError
 from tests.support.compressing import encode, error, moments, send, signs
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("text", "guarantee"),
     [

@@ -34,11 +34,13 @@ def test_svd_is_the_optimal_approximation(shape: tuple[int, int]) -> None:
         assert error(x, send(other, x)) >= best - 1e-9
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "compressor", [PowerSgd(4), Rsvd(4, oversampling=0, num_iterations=0)], ids=str
 )
-@pytest.mark.parametrize("shape", [(32, 32), (20, 48), (48, 20)])
+@pytest.mark.parametrize(
+    "shape", [pytest.param((32, 32), id="square"), (20, 48), (48, 20)]
+)
+@pytest.mark.quick_cases("square-powersgd(rank=4)")
 def test_random_start_attains_the_bound_on_a_flat_spectrum(
     compressor: Compressor, shape: tuple[int, int]
 ) -> None:
@@ -177,7 +179,6 @@ def test_bound_holds_for_tall_wide_and_convolution_shapes(
     assert moments(compressor, x, 20)[0] <= 1 - share
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("compressor", METHODS, ids=str)
 @pytest.mark.parametrize("shape", [(), (0,), (1009,), (1, 50), (6, 6), (3, 0)])
 def test_tensor_is_sent_dense_if_factors_are_not_smaller(

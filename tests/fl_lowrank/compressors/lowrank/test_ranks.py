@@ -41,9 +41,11 @@ from tests.support.matrices import harmonic, spectrum
 SHAPES: list[Shape] = [(64, 48), (30, 100), (100, 30), (16, 3, 5, 5), (960,)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("cls", [Svd, Rsvd, PowerSgd, Atomo, LowRankUnbiased])
+@pytest.mark.quick_cases(
+    "Svd-(64, 48)", "Rsvd-(100, 30)", "PowerSgd-(960,)", "LowRankUnbiased-(30, 100)"
+)
 def test_rank_is_the_largest_that_fits_the_budget(
     cls: type[Ranked], shape: Shape
 ) -> None:
@@ -60,7 +62,6 @@ def test_rank_is_the_largest_that_fits_the_budget(
     assert cls(floats=10**30).guarantee(shape) == Exact()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.float64])
 @pytest.mark.parametrize("share", [0.05, 0.5, 0.9, 0.999])
 @pytest.mark.parametrize("shape", [(64, 48), (30, 100)])
@@ -78,10 +79,16 @@ def test_svd_by_energy_selects_the_smallest_sufficient_rank(
     assert error(x, send(Svd(energy=share), x)) <= 1 - share + 1e-5
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("iterations", [0, 1])
 @pytest.mark.parametrize("share", [0.3, 0.9, 0.9999])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.quick_cases(
+    "(64, 48)-0.3-0",
+    "(30, 100)-0.3-1",
+    "(100, 30)-0.9-0",
+    "(16, 3, 5, 5)-0.9-1",
+    "(960,)-0.9999-0",
+)
 def test_rsvd_retains_the_energy_in_every_message(
     shape: Shape, share: float, iterations: int
 ) -> None:

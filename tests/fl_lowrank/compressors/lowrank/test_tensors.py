@@ -34,7 +34,6 @@ def smooth(shape: Shape) -> Tensor:
     return (x + 1e-3 * normal(dims)).reshape(shape).to(torch.float64)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("shape", "order", "view"),
     [
@@ -58,10 +57,16 @@ def test_tensor_shape_splits_dimensions(shape: Shape, order: int, view: Shape) -
     assert tensor_shape(shape, order) == view
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cls", FORMATS)
 @pytest.mark.parametrize("order", [2, 3, 4])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.quick_cases(
+    "(16, 8, 3, 3)-2-Tucker",
+    "(40, 24)-2-TensorTrain",
+    "(24, 40)-3-Tucker",
+    "(960,)-3-TensorTrain",
+    "(7, 11, 13)-4-Tucker",
+)
 def test_every_message_meets_the_accuracy(
     cls: type[TensorFormat], shape: Shape, order: int
 ) -> None:
@@ -90,10 +95,16 @@ def test_smooth_tensors_need_few_values(cls: type[TensorFormat], shape: Shape) -
     assert count_values(encode(cls(accuracy=0.05), x)) < 0.5 * x.numel()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cls", FORMATS)
 @pytest.mark.parametrize("rank", [1, 2, 5])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
+@pytest.mark.quick_cases(
+    "(16, 8, 3, 3)-1-Tucker",
+    "(40, 24)-1-TensorTrain",
+    "(24, 40)-2-Tucker",
+    "(960,)-2-TensorTrain",
+    "(7, 11, 13)-5-Tucker",
+)
 def test_fixed_ranks_meet_the_declared_bound(
     cls: type[TensorFormat], shape: Shape, rank: int
 ) -> None:
@@ -158,7 +169,6 @@ def test_error_is_quasi_optimal(cls: type[TensorFormat], shape: Shape) -> None:
     assert max(tails) - 1e-12 <= error(x, y) <= sum(tails) + 1e-12
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cls", FORMATS)
 @pytest.mark.parametrize("shape", [(), (0,), (0, 3), (101,), (1, 7), (2, 2)])
 def test_tensor_is_sent_dense_if_factors_are_not_smaller(
@@ -172,7 +182,6 @@ def test_tensor_is_sent_dense_if_factors_are_not_smaller(
     assert torch.equal(send(cls(accuracy=1e-6), full), full)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "compressor", [*METHODS, Tucker(rank=2), TensorTrain(rank=2)], ids=str
 )

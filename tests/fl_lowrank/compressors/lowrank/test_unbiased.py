@@ -123,7 +123,6 @@ def test_integer_sketch_values_are_rejected() -> None:
         decoders.decode(Payload(PROJECTED, (4, 6), torch.float32, fields))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("count", [1, 3, 7, 12, 20])
 @pytest.mark.parametrize("decay", [0.0, 0.5, 1.0, 4.0])
 def test_probabilities_are_capped_proportions(count: int, decay: float) -> None:
@@ -159,8 +158,8 @@ def test_systematic_sampling_matches_size_and_probabilities(decay: float) -> Non
         assert torch.allclose(seen, inclusion, atol=2 / 1024)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("decay", [0.0, 0.5, 2.0])
+@pytest.mark.quick_cases("0.0")
 def test_atomo_second_moment_matches_the_closed_form(decay: float) -> None:
     """The moment is ``sum s^2 / p``, or min(m, n) / r for a flat spectrum.
 

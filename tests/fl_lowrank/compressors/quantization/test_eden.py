@@ -106,9 +106,9 @@ def test_fractional_rate_mixes_two_codebook_sizes() -> None:
         assert bits * 10_000 - 1 < spent <= bits * 10_000 + 1e-6
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("bits", [1, 1.5, 2, 4])
 @pytest.mark.parametrize("d", [1, 2, 7, 64, 1009])
+@pytest.mark.quick_cases("1-1", "2-4", "64-2")
 def test_the_inner_product_with_x_is_exact(bits: float, d: int) -> None:
     """``<C(x), x> = |x|^2`` holds for every message with at least one bit per entry."""
     for name, x in worst_inputs(d).items():

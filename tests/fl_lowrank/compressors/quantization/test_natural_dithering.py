@@ -70,7 +70,6 @@ def test_variance_tends_to_one_eighth_with_many_levels() -> None:
     assert 5 * sigma < 0.02
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("levels", [1, 2, 4, 8, 12, 40])
 @pytest.mark.parametrize("d", [1, 10, 1000, 10**6])
 def test_declared_variance_is_below_the_published_bound(levels: int, d: int) -> None:
@@ -80,8 +79,8 @@ def test_declared_variance_is_below_the_published_bound(levels: int, d: int) -> 
     assert omega(NaturalDithering(levels), d) >= 1 / 8
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("levels", [1, 4, 9])
+@pytest.mark.quick_cases("1")
 def test_variance_is_at_most_declared(levels: int) -> None:
     """20 draws at 5 sigma."""
     d = 2000
@@ -123,8 +122,8 @@ def test_stochastic_rounding_has_the_unbiased_probability(share: float) -> None:
         assert abs(up - share) < 5 * math.sqrt(share * (1 - share) / n)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("magnitude", [1e-44, 1e-30, 1e30, 3e37])
+@pytest.mark.quick_cases("1e-44")
 def test_variance_bound_holds_at_extreme_magnitudes(magnitude: float) -> None:
     """The norm may overflow float32, and subnormal values may lose their last bit.
 

@@ -60,8 +60,8 @@ def test_variance_of_many_levels_is_attained_by_half_steps(levels: int) -> None:
     assert omega(Qsgd(levels), d) == pytest.approx(expected, rel=1e-6)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("levels", [1, 20, 500])
+@pytest.mark.quick_cases("1")
 def test_variance_is_at_most_declared(levels: int) -> None:
     """12 draws at 5 sigma; the declared variance is below the published bound."""
     d = 3000

@@ -100,7 +100,6 @@ def test_sign_takes_one_bit_per_entry_plus_scales() -> None:
     assert len(fll.pack(payload)) <= d / 8 + 2 * 401 + 40
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("block", [None, 1, 7, 64])
 @pytest.mark.parametrize("numel", [1, 7, 8, 301])
 def test_sign_bits_stay_packed_from_encoder_to_decoder(

@@ -28,9 +28,9 @@ def inputs(d: int) -> dict[str, Tensor]:
     }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("step", [0.1, 1.5, 20.0])
 @pytest.mark.parametrize("d", [700, 9000])
+@pytest.mark.quick_cases("700-0.1")
 def test_the_error_does_not_depend_on_x(step: float, d: int) -> None:
     """The errors are ``step^2 / 12`` and ``1 / (1 + 12 / step^2)``.
 

@@ -47,9 +47,9 @@ def summed(payloads: Sequence[Payload]) -> Tensor:
 # --- one message ----------------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("k", "d"), [(1, 2000), (7, 1009), (500, 1009), (40, 40)])
 @pytest.mark.parametrize("magnitude", [1e-44, 1e-40, 1.0, 3e38])
+@pytest.mark.quick_cases("1e-44-1-2000", "1e-40-40-40", "3e+38-500-1009")
 def test_sketch_keeps_the_same_entries_as_topk(
     k: int, d: int, magnitude: float
 ) -> None:

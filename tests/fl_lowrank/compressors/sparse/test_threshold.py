@@ -43,7 +43,6 @@ def test_equal_magnitudes_are_all_kept(magnitude: float) -> None:
     assert torch.equal(send(Threshold(relative=1.0), x), x)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("relative", [0.25, 0.5, 0.9, 0.99])
 @pytest.mark.parametrize("d", [2, 10, 1000])
 def test_threshold_bound_is_tight(relative: float, d: int) -> None:

@@ -11,7 +11,6 @@ from fl_lowrank.errors import InputError
 from tests.support.compressing import encode, error, moments, send, signs
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("k", "d"), [(1, 10), (7, 1009), (100, 1009), (999, 1000)])
 @pytest.mark.parametrize("magnitude", [1e-40, 1.0, 1e30])
 def test_topk_bound_is_attained_by_equal_magnitudes(

@@ -41,9 +41,9 @@ def block_errors(c: Caps, x: Tensor, y: Tensor) -> Tensor:
     return off.square().sum(1) / own.square().sum(1)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("alpha", "block"), SETTINGS)
 @pytest.mark.parametrize("d", [1, 7, 64, 501])
+@pytest.mark.quick_cases("1-0.5-8", "7-0.3-4", "64-0.1-5", "501-0.9-32")
 def test_error_is_at_most_alpha_for_any_input(alpha: float, block: int, d: int) -> None:
     for name, x in worst_inputs(d).items():
         if x.any():
@@ -82,11 +82,11 @@ def test_values_near_the_float16_maximum_are_bounded_or_rejected() -> None:
 # --- bits ----------------------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("cls", [Spherical, SphericalUnbiased])
 @pytest.mark.parametrize(
     ("alpha", "block"), [(0.5, 8), (0.5, 16), (0.3, 8), (0.2, 10), (0.1, 6), (0.05, 4)]
 )
+@pytest.mark.quick_cases("0.5-8-Spherical", "0.2-10-SphericalUnbiased")
 def test_bits_per_block_are_within_three_of_the_lower_bound(
     cls: type[Spherical] | type[SphericalUnbiased], alpha: float, block: int
 ) -> None:
@@ -143,8 +143,8 @@ def test_search_selects_the_first_direction_in_the_cap(
 # --- the unbiased form ---------------------------------------------------------------
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("alpha", "block"), [(0.5, 8), (0.2, 3), (0.05, 4)])
+@pytest.mark.quick_cases("0.5-8")
 def test_second_moment_is_attained_at_the_worst_norm(alpha: float, block: int) -> None:
     """The moment is ``(1 + v) / k^2`` if the scales round with the largest variance.
 

@@ -191,7 +191,6 @@ def test_tuned_rates_match_those_of_a_real_run(spec: str) -> None:
     assert found.rates[0.2] == pytest.approx(rate, abs=0.002)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("graph", "compressor"),
     [
@@ -202,6 +201,9 @@ def test_tuned_rates_match_those_of_a_real_run(spec: str) -> None:
         (topology.complete(4), "qsgd(levels=255)"),
     ],
     ids=str,
+)
+@pytest.mark.quick_cases(
+    "Topology(num_nodes=4, edges=((0, 1), (0, 3), (1, 2), (2, 3)))-identity()"
 )
 def test_largest_step_size_is_fastest_for_nearly_lossless_compressors(
     graph: topology.Topology, compressor: str

@@ -198,8 +198,8 @@ def test_stale_client_state_is_detected(name: str) -> None:
     assert (missing < 1e-7) == (name == "consensus")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("spec", ["topk(fraction=0.3)", "randk(fraction=0.4)"])
+@pytest.mark.quick_cases("topk(fraction=0.3)")
 def test_compressed_relay_equals_choco(spec: str) -> None:
     layout = layout_of(MODEL)
     codec = contractive(ModelCodec(spec), layout)

@@ -67,7 +67,6 @@ def algorithms(graph: Topology) -> dict[str, Step]:
     }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
 @pytest.mark.quick_cases("gossip on matchings-cycle 5")

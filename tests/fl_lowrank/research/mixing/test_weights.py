@@ -49,7 +49,6 @@ SMALL = [n for n in RATES if n not in LARGE]
 WITH_NEGATIVE_WEIGHTS = ("G(12, 26)", "G(50, 100)", "G(50, 150)", "G(50, 250)")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", RATES)
 def test_rate_of_simple_weights(name: str) -> None:
     graph, *expected, _ = RATES[name]

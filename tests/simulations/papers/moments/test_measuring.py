@@ -35,8 +35,8 @@ def test_adam_step_equals_the_optimizers_step() -> None:
     assert error(adam_step(moments), moved) < 1e-3
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", METHODS)
+@pytest.mark.quick_cases("quantisation")
 def test_fit_finds_the_most_accurate_codec_within_the_size(name: str) -> None:
     tensors = _tensors()
     codec = fit(METHODS[name], tensors, compression=12)

@@ -7,6 +7,7 @@ it would do harm: for differential privacy, and in checkpoints.
 
 from __future__ import annotations
 
+from abc import ABCMeta
 from collections import deque
 from collections.abc import Iterator
 from typing import Any
@@ -72,7 +73,8 @@ def _list_items(value: Any) -> Iterator[tuple[object, object]]:
     elif issubclass(type(value), tuple):
         yield from enumerate(tuple.__iter__(value))
     elif issubclass(type(value), dict):
-        for number, (key, item) in enumerate(dict.items(value)):
+        items = list(dict.items(value))  # which another thread may change
+        for number, (key, item) in enumerate(items):
             yield f"key {number}", key
             # The text of another key, such as its address, could differ after a resume.
             yield repr(key) if type(key) in (str, int) else f"value {number}", item
@@ -80,7 +82,7 @@ def _list_items(value: Any) -> Iterator[tuple[object, object]]:
 
 def _is_strategy_class(cls: type) -> bool:
     """Return whether a class derives from the ``Strategy`` of either API."""
-    return any(
+    return isinstance(cls, ABCMeta) and any(  # the first test is much faster
         base.__name__ == "Strategy" and base.__module__.startswith("flwr.")
         for base in cls.__mro__
     )

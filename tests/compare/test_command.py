@@ -104,7 +104,9 @@ def test_a_tolerance_sets_the_exit_code(capsys):
     assert result["curves"][PLAIN][0] != result["curves"][PLAIN][1]
 
 
-def test_an_app_that_is_not_repeatable_is_reported():
+def test_an_app_that_is_not_repeatable_is_reported(monkeypatch):
+    # With the size floor, later messages would outweigh the initial model.
+    monkeypatch.setattr("compared_app.SHAPE", (320, 320))
     comparison = compare_app(".", run_config={"fault": "entropy"}, presets="default")
     for text in ("not repeatable", "noise is unknown", "initial_arrays="):
         assert text in str(comparison)

@@ -25,17 +25,17 @@ NUM_CLIENTS = 3
 SHAPES = (96, 64), (64,), (64, 4)
 
 
-def initial_model() -> NDArrays:
+def initial_model(shapes=SHAPES) -> NDArrays:
     rng = np.random.default_rng(0)
-    return [rng.normal(size=shape).astype(np.float32) for shape in SHAPES]
+    return [rng.normal(size=shape).astype(np.float32) for shape in shapes]
 
 
-def target_of(index: int) -> NDArrays:
+def target_of(index: int, shapes=SHAPES) -> NDArrays:
     """Return a client's optimum: the initial model plus a change of low rank."""
     rng = np.random.default_rng(index + 1)
-    factors = ([rng.normal(size=n) for n in shape] for shape in SHAPES)
+    factors = ([rng.normal(size=n) for n in shape] for shape in shapes)
     changes = (f[0] if len(f) == 1 else np.outer(*f) for f in factors)
-    pairs = zip(initial_model(), changes, strict=True)
+    pairs = zip(initial_model(shapes), changes, strict=True)
     return [(x + change).astype(np.float32) for x, change in pairs]
 
 

@@ -37,8 +37,12 @@ class Target(NamedTuple):
 
     def compute_size(self, app: App) -> float:
         """Return the size target, which stays if FedAdam widens the arrays."""
-        dense = sum(np.prod(a.shape) * np.dtype(a.dtype).itemsize for a in app.arrays)
-        return max(self.ratio * dense, 1000) if self.ratio else self.num_bytes
+        size = self.ratio * _count_bytes(app)
+        return max(size, 1000) if self.ratio else self.num_bytes
+
+
+def _count_bytes(app: App) -> int:
+    return sum(np.prod(a.shape) * np.dtype(a.dtype).itemsize for a in app.arrays)
 
 
 TARGETS = {
@@ -94,7 +98,11 @@ def _find_uplink_target(app: App, round_: int) -> Target:
     if is_strict and app.preset != "precise":
         spec = MOMENTUM_UPLINK
     pairs = re.findall(r"(nmse|ratio)=([^,)]+)", parse_scheduled(spec).at(round_))
-    return Target(**{name: float(value) for name, value in pairs})
+    target = Target(**{name: float(value) for name, value in pairs})
+    if app.preset == "default" and not is_strict:
+        size_floor = min(4000 / _count_bytes(app), 0.25)
+        return target._replace(ratio=max(target.ratio, size_floor))
+    return target
 
 
 def _compute_exact_reply(app: App, turn: Turn) -> Model:

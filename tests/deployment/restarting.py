@@ -21,20 +21,24 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed
-from tests.support.legacy_runs import Quadratic, fedavg, initial_model, target_of
+from tests.support.legacy_runs import (
+    LARGE_SHAPES,
+    LargeQuadratic,
+    fedavg,
+    initial_model,
+    large_parameters,
+)
 
 NUM_CLIENTS = 2
 NUM_ROUNDS = 7
-#: Too large for the size floor, so that a delta is far smaller than a first message.
-SHAPES = (400, 256), (256,), (256, 4)
 
 
-class Client(Quadratic):
+class Client(LargeQuadratic):
     """Appends the round of each call to a file."""
 
     def __init__(self, folder: Path, index: int) -> None:
         super().__init__(index)
-        self.folder, self.target = folder, target_of(index, SHAPES)
+        self.folder = folder
 
     def _record_call(self, task: str, round_: int) -> None:
         with (self.folder / f"{task}-{self.index}").open("a") as file:
@@ -87,7 +91,7 @@ def run_server(grid: Grid, context: Context) -> None:
 
     inner = FedAvg(train_metrics_aggr_fn=aggregate_metrics)
     strategy = _compress(inner, folder)
-    result = strategy.start(grid, ArrayRecord(initial_model(SHAPES)), NUM_ROUNDS)
+    result = strategy.start(grid, ArrayRecord(initial_model(LARGE_SHAPES)), NUM_ROUNDS)
     losses = {i: row["loss"] for i, row in result.evaluate_metrics_clientapp.items()}
     _write_rounds(strategy, losses, folder)
 
@@ -119,7 +123,7 @@ def serve(address: str, folder: str) -> None:
         return {}
 
     inner = fedavg(
-        initial_parameters=fl.common.ndarrays_to_parameters(initial_model(SHAPES)),
+        initial_parameters=large_parameters(),
         num_clients=NUM_CLIENTS,
         on_evaluate_config_fn=lambda round_: {"server-round": round_},
         on_fit_config_fn=lambda round_: {"server-round": round_},

@@ -23,6 +23,8 @@ from fl_lowrank.clients import CompressedClient
 
 NUM_CLIENTS = 3
 SHAPES = (96, 64), (64,), (64, 4)
+#: A model that is too large for the size floor.
+LARGE_SHAPES = (400, 256), (256,), (256, 4)
 
 
 def initial_model(shapes=SHAPES) -> NDArrays:
@@ -56,6 +58,15 @@ class Quadratic(NumPyClient):
 
     def evaluate(self, parameters, config):
         return distance(parameters, self.target), 10, {"index": self.index}
+
+
+class LargeQuadratic(Quadratic):
+    def __init__(self, index: int) -> None:
+        self.index, self.target = index, target_of(index, LARGE_SHAPES)
+
+
+def large_parameters() -> Any:
+    return ndarrays_to_parameters(initial_model(LARGE_SHAPES))
 
 
 def distance(a: NDArrays, b: NDArrays) -> float:

@@ -18,7 +18,8 @@ from tests.support.small_runs import app_of, record_of, record_requests, train
 
 pytestmark = pytest.mark.ci
 
-START = np.random.default_rng(0).normal(size=(100, 80)).astype("f4")
+#: Too large for the size floor, which would hide the error target.
+START = np.random.default_rng(0).normal(size=(400, 250)).astype("f4")
 
 
 def meets(target):

@@ -111,8 +111,9 @@ def test_the_legacy_api_gets_the_larger_target(requests):
             pairs = super().configure_fit(server_round, parameters, client_manager)
             return [pair for pair in pairs if pair[0].cid == f"c{server_round % 3}"]
 
-    strategy = Compressed(LegacyInTurn(**legacy.options()), downlink=None)
-    legacy.train(strategy, legacy.wrapped(), 5)
+    options = legacy.options(initial_parameters=legacy.large_parameters())
+    strategy = Compressed(LegacyInTurn(**options), downlink=None)
+    legacy.train(strategy, legacy.wrapped(legacy.LargeQuadratic), 5)
     assert list_percents(requests) == [1, 1, 2, 3, 3]
 
 

@@ -29,7 +29,7 @@ _FEDERATIONS = {
     "shakespeare": fleet_tasks.TASKS["shakespeare"],
 }
 TASKS = "regression", *_FEDERATIONS
-#: The tasks that the default harms.
+#: The tasks that are sensitive to compression.
 SENSITIVE_TASKS = "regression", *sensitive_tasks.TASKS
 #: The sections of the manual that show the other tasks with the default.
 _SECTIONS = {"segmentation": "accuracy-and-traffic", "shakespeare": "large-fleets"}

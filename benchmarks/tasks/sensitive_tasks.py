@@ -1,4 +1,4 @@
-"""Tasks in which the default preset ends with a higher loss than plain Flower."""
+"""Tasks whose final score is sensitive to the compression error."""
 
 from __future__ import annotations
 

@@ -14,9 +14,12 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.legacy.arrays import name_statistics
 from fl_lowrank.strategies import Compressed
 from tests.support.legacy_runs import (
+    LARGE_SHAPES,
+    LargeQuadratic,
     Quadratic,
     fedavg,
     initial_model,
+    large_parameters,
     options,
     plain,
     train,
@@ -270,14 +273,16 @@ def test_an_array_that_resembles_a_float16_array_is_not_rounded(exact):
 def test_a_model_may_shrink_after_the_first_round():
     """As when the server starts with a full model, and clients keep their heads."""
 
-    class Body(Quadratic):
+    class Body(LargeQuadratic):
         def fit(self, parameters, config):
             return super().fit([*parameters[:2], self.target[2]], config)[0][:2], 1, {}
 
-    strategy = Compressed(fedavg(fraction_evaluate=0.0))
+    options = {"fraction_evaluate": 0.0, "initial_parameters": large_parameters()}
+    strategy = Compressed(fedavg(**options))
     model, _ = train(strategy, wrapped(Body), 8)
-    expected, _ = train(fedavg(fraction_evaluate=0.0), plain(Body), 8)
+    expected, _ = train(fedavg(**options), plain(Body), 8)
     assert np.std(model[0] - expected[0]) < 0.1 * np.std(
-        expected[0] - initial_model()[0]
+        expected[0] - initial_model(LARGE_SHAPES)[0]
     )
-    assert strategy.ledger.round(8)["bytes_down"] < 10_000
+    last = strategy.ledger.round(8)
+    assert last["bytes_down"] < last["bytes_down_dense"] / 8

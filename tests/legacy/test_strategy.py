@@ -28,11 +28,13 @@ from fl_lowrank.strategies import Compressed
 from tests.support.legacy_runs import (
     NUM_CLIENTS,
     SHAPES,
+    LargeQuadratic,
     LocalProxy,
     Quadratic,
     distance,
     fedavg,
     initial_model,
+    large_parameters,
     options,
     plain,
     proxies_of,
@@ -331,11 +333,13 @@ def test_clients_built_for_every_call_keep_their_residuals():
 @pytest.mark.slow
 def test_without_registration_no_properties_are_requested(monkeypatch):
     monkeypatch.delattr(LocalProxy, "get_properties")
-    proxies = proxies_of([CompressedClient(Quadratic(i)) for i in range(NUM_CLIENTS)])
-    strategy = Compressed(fedavg(), registration=False)
-    _, history = train(strategy, proxies, 3)
+    clients = [CompressedClient(LargeQuadratic(i)) for i in range(NUM_CLIENTS)]
+    inner = fedavg(initial_parameters=large_parameters())
+    strategy = Compressed(inner, registration=False)
+    _, history = train(strategy, proxies_of(clients), 3)
     assert len(history.losses_distributed) == 3
-    assert strategy.ledger.round(3)["bytes_up"] < 10_000
+    last = strategy.ledger.round(3)
+    assert last["bytes_up"] < last["bytes_up_dense"] / 8
 
 
 @pytest.mark.parametrize(

@@ -271,7 +271,8 @@ def test_a_positive_bias_keeps_its_residual_when_it_turns_lossless() -> None:
 def test_partly_zero_deltas_are_compressed(factor: float) -> None:
     """The zero gradients of pixels that are always black do not indicate pruning."""
     rng = np.random.default_rng(0)
-    target, lit = rng.normal(size=(80, 50)), rng.random((80, 1)) < 0.6
+    shape = 400, 250  # too large for the size floor
+    target, lit = rng.normal(size=shape), rng.random((shape[0], 1)) < 0.6
 
     class Adding(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
@@ -290,7 +291,7 @@ def test_partly_zero_deltas_are_compressed(factor: float) -> None:
         change = np.where(lit, 0.3 * (client_target - arrays["w"]), 0.0) / factor
         return {"w": np.float32(change), "b": arrays["b"] + 0.1}
 
-    arrays = record_of(w=np.float32(rng.normal(size=(80, 50))), b=np.ones(10, "f"))
+    arrays = record_of(w=np.float32(rng.normal(size=shape)), b=np.ones(10, "f"))
     strategy = Compressed(Adding(fraction_evaluate=0.0), seed=0)
     result = train(strategy, app_of(step), arrays=arrays, num_rounds=14)
     optimum = target + np.mean(

@@ -126,6 +126,15 @@ def test_powersgd_replaces_a_warm_start_along_a_minor_singular_vector() -> None:
     assert error(x, y) < 0.01
 
 
+@pytest.mark.parametrize("shape", [(4, 40), (40, 4)], ids=["wide", "tall"])
+def test_a_warm_start_must_meet_the_bound_of_the_shorter_side(shape) -> None:
+    """This start keeps 1/17 of the energy: less than 1/4, but more than 1/40."""
+    x = torch.zeros(shape)
+    x[0, 0], x[1, 1] = 1.0, 4.0
+    y = send(PowerSgd(1), x, state={"right": torch.eye(shape[1], 1)})
+    assert error(x, y) <= 1 - 1 / 4
+
+
 @pytest.mark.parametrize("bad", ["zeros", "huge", "rank one", "tiny"])
 def test_powersgd_keeps_its_bound_with_a_degenerate_warm_start(bad: str) -> None:
     x = harmonic(40, 24).to(torch.float32)

@@ -150,9 +150,8 @@ def test_full_and_unusable_gpus_are_hidden(have, monkeypatch):
         pytest.param(None, {"HIP": "4,5,6"}, ["6", "5"], id="HIP"),
         ("7.0", {"CUDA": "4,5,6"}, ["6", "5"]),
         ("7.0", {"HIP": "4,5,6", "CUDA": "4,5,6"}, ["6", "5"]),
-        pytest.param(
-            "7.0", {"ROCR": "4,5,6"}, ["2", "1"], id="ROCR"
-        ),  # HIP counts within ROCR's list
+        # HIP counts within ROCR's list.
+        pytest.param("7.0", {"ROCR": "4,5,6"}, ["2", "1"], id="ROCR"),
     ],
 )
 @pytest.mark.quick_cases("HIP", "ROCR")

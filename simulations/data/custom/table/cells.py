@@ -5,7 +5,7 @@ from __future__ import annotations
 import codecs
 import csv
 import unicodedata
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, repeat
 from pathlib import Path
@@ -70,6 +70,13 @@ def quote_cell(cell: str) -> str:
     """Return the start of a cell in quotation marks, for a message."""
     text = cell.strip(BLANKS)
     return repr(text if len(text) <= _MAX_QUOTED else f"{text[:_MAX_QUOTED]}...")
+
+
+def join_items(items: Sequence[str], limit: int) -> str:
+    """Return a list for a message; a longer one than `limit` loses its middle."""
+    if len(items) > limit:
+        items = [*items[: limit // 2], "...", *items[-limit // 2 :]]
+    return ", ".join(items)
 
 
 def open_text(path: Path) -> TextIO:

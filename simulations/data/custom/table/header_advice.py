@@ -11,7 +11,7 @@ from itertools import islice
 import numpy as np
 
 from ..raw import Array
-from .cells import BLANKS, JOINER, Column, quote_cell
+from .cells import BLANKS, JOINER, Column, join_items, quote_cell
 from .columns import Sheet
 from .layout import name_column
 from .numbers import NotANumberError, read_numbers
@@ -71,9 +71,7 @@ def _read_cells(*chunks: str) -> Array | None:
 def explain_missing_header(sheet: Sheet, file_name: str) -> str:
     """Say that the header seems to be missing, and list columns that may be labels."""
     listed = list(filter(None, map(_describe_few_values, sheet.columns)))
-    if len(listed) > _NUM_LISTED_COLUMNS:
-        listed[_NUM_LISTED_COLUMNS // 2 : -_NUM_LISTED_COLUMNS // 2] = ["..."]
-    few = f"These have few values: {', '.join(listed)}."
+    few = f"These have few values: {join_items(listed, _NUM_LISTED_COLUMNS)}."
     last = name_column(sheet.columns[-1].position)
     return (
         "expected a header that names the column of labels, but the header seems to be "

@@ -11,7 +11,7 @@ import pandas as pd
 
 from ....errors import SimulationError
 from ..raw import Array
-from .cells import BLANKS, Column, fold_text, normalize_text, quote_cell
+from .cells import BLANKS, Column, fold_text, join_items, normalize_text, quote_cell
 from .columns import Sheet
 from .header_advice import (
     NUMBERED_NAMES,
@@ -54,14 +54,12 @@ def find_label_column(sheet: Sheet, names: Collection[str], file_name: str) -> C
         return found[0]
     if sheet.has_header and starts_with_sample(sheet):
         raise SimulationError(explain_missing_header(sheet, file_name))
-    listed = [quote_cell(column.name) for column in columns]
-    if len(listed) > _MAX_LISTED:
-        listed[_MAX_LISTED // 2 : -_MAX_LISTED // 2] = ["..."]
+    listed = join_items([quote_cell(column.name) for column in columns], _MAX_LISTED)
     command = format_command(file_name, (found or columns)[-1].name or "COLUMN")
     is_repeated = len({fold_text(column.name) for column in found}) < len(found)
     raise SimulationError(
         f"expected one column of labels ({', '.join(map(repr, names))}), found "
-        f"{len(found) or 'none'} among the columns with values: {', '.join(listed)}. "
+        f"{len(found) or 'none'} among the columns with values: {listed}. "
         f"{NUMBERED_NAMES} {'Rename one, and name' if is_repeated else 'Name'} the "
         f"column of labels, as in {command}."
     )

@@ -208,6 +208,7 @@ def test_formats_older_than_rice_codes_stay_readable(name: str, coded: str) -> N
 
 
 @pytest.mark.parametrize("name", [*PINNED, "long gaps", "dense"])
+@pytest.mark.quick_cases("bitmap", "random")
 def test_corrupted_bytes_decode_or_raise_wire_error(
     name: str, mutations: Callable[..., Iterable[bytes]]
 ) -> None:

@@ -196,6 +196,7 @@ def test_bytes_are_pinned(name: str, coded: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["fixed", "varints", "ans", "tails", "wide"])
+@pytest.mark.quick_cases("fixed", "varints", "ans")
 def test_corrupted_bytes_decode_or_raise_wire_error(
     name: str, mutations: Callable[..., Iterable[bytes]]
 ) -> None:

@@ -161,15 +161,16 @@ def test_separate_inverts_coalesce(content: RecordDict) -> None:
 @pytest.mark.parametrize(
     ("shape", "num_arrays", "objects"),
     [
-        ((), 1, 2),  # 0-d
+        pytest.param((), 1, 2, id="0-d"),
         ((100,), 122, 2),
-        ((100,), 200, 3),
+        pytest.param((100,), 200, 3, id="many vectors"),
         ((2000,), 122, 3),
         ((20_000,), 60, 5),  # 4.8 MB: an ArrayRecord, an Array and one chunk
         ((400_000,), 4, 6),
         ((1_100_000,), 3, 9),  # 4.4 MB per array: not packed
     ],
 )
+@pytest.mark.quick_cases("0-d", "many vectors")
 def test_a_message_has_few_objects(
     shape: tuple[int, ...], num_arrays: int, objects: int
 ) -> None:

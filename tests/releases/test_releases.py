@@ -60,6 +60,7 @@ RELEASES = {
     "95796dc": ["message", "legacy"],
     "42b44e6": ["message", "legacy"],
     "6bbe198": ["message", "legacy"],
+    "081dfb6": ["message", "legacy"],
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
@@ -208,6 +209,8 @@ def test_old_and_new_releases_train_together(
         mark_case("42b44e6", "message", 50_000),
         mark_case("6bbe198", "legacy", None),
         mark_case("6bbe198", "message", 50_000),
+        mark_case("081dfb6", "legacy", None),
+        mark_case("081dfb6", "message", 50_000),
     ],
     indirect=["old"],
 )

@@ -5,17 +5,25 @@ from __future__ import annotations
 import ast
 import re
 
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.errors import ProtocolError
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.sources import ROOT, list_nodes
 
+PAGE = ROOT / "docs" / "reference" / "troubleshooting.md"
 #: The rows of a table whose first column has the heading "Message".
 _TABLE = re.compile(r"^\| Message \|.*\n\|---.*\n((?:\|.*\n)+)", re.MULTILINE)
 
 
 def quoted_fragments() -> list[str]:
     """Return the quoted messages, split at each "..." that stands for a value."""
-    page = (ROOT / "docs" / "reference" / "troubleshooting.md").read_text(
-        encoding="utf-8"
-    )
+    page = PAGE.read_text(encoding="utf-8")
     cells = [row.split("|")[1] for t in _TABLE.findall(page) for row in t.splitlines()]
     quotes = [quote for cell in cells for quote in re.findall(r"`([^`]+)`", cell)]
     return [part.strip() for quote in quotes for part in quote.split("...")]
@@ -43,3 +51,16 @@ def test_quoted_messages_exist_in_the_source() -> None:
     assert fragments
     missing = [fragment for fragment in fragments if fragment not in source]
     assert not missing, "update these quotes in docs/reference/troubleshooting.md"
+
+
+def test_a_forgotten_mod_gives_the_quoted_errors(caplog):
+    app = ClientApp()
+    app.train()(lambda message, context: message.content["arrays"])
+    with pytest.raises(ProtocolError) as raised:
+        Compressed(FedAvg()).start(LoopbackGrid(app, 2), ArrayRecord([np.ones(4)]))
+
+    page = PAGE.read_text(encoding="utf-8")
+    (row,) = (line for line in page.splitlines() if "lacks the mod" in line)
+    on_clients, on_server = re.findall(r"`([^`]+)`", row.split("|")[1])
+    assert on_clients in caplog.text
+    assert on_server in str(raised.value)

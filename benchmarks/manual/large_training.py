@@ -91,7 +91,7 @@ def _describe_bit_limit(results: Results) -> str:
     mean = format_mean(list_mean_gaps(results), "+.2f")
     return (
         "On the first four tasks, the "
-        "[bit limit](development/how-it-works.md#the-bit-limit) makes "
+        "[bit limit](../development/how-it-works.md#the-bit-limit) makes "
         f"later updates {min(factors):.1f} to {max(factors):.1f} times smaller.\n"
         f"The limit changes the score by {mean} pp on average, and by "
         f"{format_mean(gaps[worst], '+.2f')} pp on `{worst}`.\n"

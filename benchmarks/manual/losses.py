@@ -9,6 +9,7 @@ from typing import NamedTuple
 from . import comparison, precise
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .large_training import EMBEDDING
+from .links import format_link
 from .results import Results, Settings, format_mean, format_table
 
 #: The bound in the README's opening, in percentage points.
@@ -26,7 +27,7 @@ class Scores(NamedTuple):
     score in percent.
     """
 
-    link: str
+    section: str
     sides: tuple[Settings, Settings]
     figure: str = "accuracy"
     key: str = "task"
@@ -34,42 +35,42 @@ class Scores(NamedTuple):
 
 
 SCORES = {
-    "families-long": Scores("#the-three-families", _BY_ROW),
-    "whole-runs": Scores("#whole-runs", _BY_ROW),
+    "families-long": Scores("the-three-families", _BY_ROW),
+    "whole-runs": Scores("whole-runs", _BY_ROW),
     "comparison": Scores(
-        "#why-not-something-simpler",
+        "why-not-something-simpler",
         (comparison.DEFAULT.settings, comparison.PLAIN.settings),
         "quality",
         omitted=("distilgpt2",),
     ),
-    "training": Scores("#accuracy-and-traffic", _BY_FLAG),
-    "short-runs": Scores("#short-runs", _BY_LINKS),
+    "training": Scores("accuracy-and-traffic", _BY_FLAG),
+    "short-runs": Scores("short-runs", _BY_LINKS),
     "large-training": Scores(
-        "#training-large-models", _BY_LINKS, "score", omitted=(EMBEDDING,)
+        "training-large-models", _BY_LINKS, "score", omitted=(EMBEDDING,)
     ),
-    "sampled": Scores("#sampled-clients", _BY_METHOD),
-    "cross-device": Scores("#large-fleets", _BY_METHOD),
+    "sampled": Scores("sampled-clients", _BY_METHOD),
+    "cross-device": Scores("large-fleets", _BY_METHOD),
     "precise": Scores(
-        "#the-precise-preset", _BY_METHOD, "score", omitted=precise.LOSS_TASKS
+        "the-precise-preset", _BY_METHOD, "score", omitted=precise.LOSS_TASKS
     ),
     "tables": Scores(
-        "#models-on-tables",
+        "models-on-tables",
         _BY_METHOD,
         omitted=("amounts", "wide", "spectra", "cancer"),
     ),
     "pretrained-cnns": Scores(
-        "#pretrained-cnns",
+        "pretrained-cnns",
         _BY_METHOD,
         "server",
     ),
     "no-feedback": Scores(
-        "#without-error-feedback",
+        "without-error-feedback",
         ({"uplink": "auto"}, {"uplink": None}),
         key="strategy",
     ),
-    "privacy": Scores("#local-differential-privacy", _BY_FLAG, key="sensitivity"),
-    "secure": Scores("#secure-aggregation", _BY_METHOD),
-    "tradeoff": Scores("#accuracy-against-bytes", _BY_ROW),
+    "privacy": Scores("local-differential-privacy", _BY_FLAG, key="sensitivity"),
+    "secure": Scores("secure-aggregation", _BY_METHOD),
+    "tradeoff": Scores("accuracy-against-bytes", _BY_ROW),
 }
 
 
@@ -98,9 +99,16 @@ def list_losses(results: Mapping[str, Results]) -> dict[tuple[str, str], list[fl
 def summarize_losses(results: Mapping[str, Results]) -> str:
     """Return a table of the tasks that miss the bound, and the number of the others."""
     rows = [
-        (f"`{task}`", f"[{name}]({SCORES[name].link})", format_mean(gaps, "+.2f"))
+        (
+            f"`{task}`",
+            format_link(name, SCORES[name].section),
+            format_mean(gaps, "+.2f"),
+        )
         for (name, task), gaps in list_losses(results).items()
     ]
     table = format_table(("Task", "Benchmark", "Difference (pp)"), rows)
     num_others = len(list_differences(results)) - len(rows)
-    return f"{table}\nThe other {num_others} stored comparisons keep the bound.\n"
+    return (
+        f"{table}\nThe other {num_others} stored comparisons lose at most "
+        f"{MAX_POINTS_LOST} points.\n"
+    )

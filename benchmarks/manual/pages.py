@@ -15,6 +15,8 @@ PAGES = (
     ROOT / "README.md",
     ROOT / "docs" / "benchmarks.md",
     ROOT / "docs" / "guide" / "limits.md",
+    ROOT / "docs" / "guide" / "tuning.md",
+    ROOT / "docs" / "results" / "README.md",
 )
 #: The function that draws each picture. A file has the name of its benchmark.
 PICTURES = {

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
+from itertools import starmap
 from statistics import fmean
+from typing import NamedTuple
 
 from ..tasks.fleet_tasks import SAMPLED_TASKS
 from . import (
@@ -12,6 +14,7 @@ from . import (
     deployment,
     families_long,
     fine_tuning,
+    first_messages,
     fresh_processes,
     large_training,
     precise,
@@ -22,16 +25,22 @@ from . import (
     training,
     whole_runs,
 )
+from .decision import summarize_break_even, tabulate_savings
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
+from .links import format_link
 from .losses import MAX_POINTS_LOST, SCORES, list_losses, summarize_losses
 from .results import SEEDS, TIMES, Results, Settings, format_table
 
 _LOSSES = "where-the-default-loses-accuracy"
-_HEADER = "Federation", "Total ratio", "Quality against plain Flower"
+_COLUMNS = "Total ratio", "Quality against plain Flower"
+_link = partial(format_link, docs="docs/")
 
 
-def _link(title: str, section: str, folder: str = "docs/") -> str:
-    return f"[{title}]({folder}benchmarks.md#{section})"
+class Outcome(NamedTuple):
+    """A task's total ratio, and its mean difference in accuracy in points."""
+
+    ratio: float
+    gap: float
 
 
 def _format_range(values: Sequence[float], spec: str, unit: str = "") -> str:
@@ -54,22 +63,71 @@ def _format_loss(percent: float) -> str:
     return f"{abs(percent):.1f}% {'lower' if percent < 0.0 else 'higher'} loss"
 
 
-def _describe_large_models(runs: Results, title: str) -> list[str]:
-    tasks = large_training.NETWORKS
-    gaps = [
-        large_training.list_gaps(runs, x, DEFAULT_LINKS, PLAIN_LINKS) for x in tasks
+def _format_outcomes(title: str, outcomes: Collection[Outcome]) -> list[str]:
+    gaps = _format_range([outcome.gap for outcome in outcomes], "+.2f")
+    return _format_row(title, [outcome.ratio for outcome in outcomes], f"{gaps} points")
+
+
+def _list_default_outcomes(runs: Results, tasks: Collection[str]) -> list[Outcome]:
+    return [
+        Outcome(
+            cross_device.compute_ratio(runs, task, "default", "up", "down"),
+            fmean(cross_device.list_gaps(runs, task, "default")),
+        )
+        for task in tasks
     ]
-    return _format_row(
-        title,
-        [large_training.compute_total_ratio(runs, task) for task in tasks],
-        _format_points(gaps),
+
+
+def list_typical_outcomes(results: Mapping[str, Results]) -> dict[str, list[Outcome]]:
+    """Return the tasks of the README's range, by their row of the summary."""
+    sites = results["large-training"]
+    networks = [
+        Outcome(
+            large_training.compute_total_ratio(sites, task),
+            fmean(large_training.list_gaps(sites, task, DEFAULT_LINKS, PLAIN_LINKS)),
+        )
+        for task in large_training.NETWORKS
+    ]
+    whole = (whole_runs.compare_row(results["whole-runs"], x) for x in whole_runs.TASKS)
+    rows = (
+        (
+            format_link("Whole runs", "whole-runs") + ": two CNNs, 50 and 300 rounds",
+            [Outcome(ratio, fmean(gaps)) for ratio, gaps in whole],
+        ),
+        (
+            format_link("A few sites", "training-large-models")
+            + ": networks of 1 to 5 million weights",
+            networks,
+        ),
+        (
+            format_link("Sampled clients", "sampled-clients") + ": 4 of 8 to 40",
+            _list_default_outcomes(results["sampled"], SAMPLED_TASKS),
+        ),
+        (
+            format_link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients",
+            _list_default_outcomes(results["cross-device"], cross_device.MAIN_TASKS),
+        ),
     )
+    return dict(rows)
 
 
-def _describe_embedding(runs: Results) -> list[str]:
+def _describe_variants(runs: Results, title: str) -> list[str]:
+    ratios = [runs.compute_ratio("up", "down", task=task) for task in training.TASKS]
+    return _format_outcomes(title, list(map(Outcome, ratios, training.list_gaps(runs))))
+
+
+def _describe_new_clients(runs: Results, title: str) -> list[str]:
+    ratio = cross_device.compute_ratio(
+        runs, first_messages.FLEET, "default", "up", "down"
+    )
+    gaps = first_messages.list_gaps(runs, "server", "default")
+    return _format_outcomes(title, [Outcome(ratio, fmean(gaps))])
+
+
+def _describe_embedding(runs: Results, title: str) -> list[str]:
     gaps = large_training.list_gaps(runs, "embedding", DEFAULT_LINKS, PLAIN_LINKS)
     return _format_row(
-        "The same, with an embedding table",
+        title,
         [large_training.compute_total_ratio(runs, "embedding")],
         _format_loss(fmean(gaps)),
     )
@@ -80,14 +138,6 @@ def _describe_fine_tuning(runs: Results, title: str, settings: Settings) -> list
         title,
         [fine_tuning.compute_image_ratio(runs, settings)],
         _format_loss(100.0 * fine_tuning.compute_loss_change(runs, settings)),
-    )
-
-
-def _describe_default(runs: Results, title: str, tasks: Collection[str]) -> list[str]:
-    return _format_row(
-        title,
-        [cross_device.compute_ratio(runs, x, "default", "up", "down") for x in tasks],
-        _format_points([cross_device.list_gaps(runs, x, "default") for x in tasks]),
     )
 
 
@@ -120,16 +170,23 @@ def _describe_secure(runs: Results, title: str) -> list[str]:
     )
 
 
-def summarize_results(results: Mapping[str, Results]) -> str:
-    """Return the total ratio and the difference in quality, by kind of federation."""
-    link = partial(_link, folder="")
-    rows = [
-        _describe_large_models(
-            results["large-training"],
-            link("A few sites", "training-large-models")
-            + ": networks of 1 to 5 million weights",
+def _describe_other_tasks(results: Mapping[str, Results]) -> list[list[str]]:
+    """Return the rows of the summary that the README's range leaves out."""
+    link = format_link
+    return [
+        _describe_variants(
+            results["training"],
+            link("Small models", "accuracy-and-traffic")
+            + f": {len(training.TASKS)} tasks with various training methods",
         ),
-        _describe_embedding(results["large-training"]),
+        _describe_short_runs(
+            results["short-runs"],
+            link("A short run", "short-runs") + ": small models, 5 rounds",
+        ),
+        _describe_embedding(
+            results["large-training"],
+            link("An embedding table", "training-large-models"),
+        ),
         _describe_fine_tuning(
             results["pretrained"],
             link("Fine-tuning", "pretrained-models") + ": 22 million weights, 4 rounds",
@@ -140,19 +197,9 @@ def summarize_results(results: Mapping[str, Results]) -> str:
             "The same, with `initial_arrays`",
             fine_tuning.LOADING,
         ),
-        _describe_default(
-            results["sampled"],
-            link("Sampled clients", "sampled-clients") + ": four per round",
-            SAMPLED_TASKS,
-        ),
-        _describe_default(
-            results["cross-device"],
-            link("A large fleet", "large-fleets") + ": 4 or 5 of 200 clients",
-            cross_device.MAIN_TASKS,
-        ),
-        _describe_short_runs(
-            results["short-runs"],
-            link("A short run", "short-runs") + ": small models, 5 rounds",
+        _describe_new_clients(
+            results["pretrained-cnns"],
+            link("A new client for every message", "pretrained-cnns"),
         ),
         _describe_sensitive(
             results["precise"],
@@ -162,17 +209,15 @@ def summarize_results(results: Mapping[str, Results]) -> str:
         _describe_sensitive(
             results["precise"], 'The same, with `preset="precise"`', "precise"
         ),
-        _describe_default(
-            results["tables"],
+        _format_outcomes(
             link("Unstandardized tabular data", "models-on-tables")
             + ": small float64 models",
-            tables.FLOAT64_TASKS,
+            _list_default_outcomes(results["tables"], tables.FLOAT64_TASKS),
         ),
-        _describe_default(
-            results["tables"],
+        _format_outcomes(
             link("Unstandardized tabular data", "models-on-tables")
             + ": MLPs on a synthetic table",
-            tables.FLOAT32_TASKS,
+            _list_default_outcomes(results["tables"], tables.FLOAT32_TASKS),
         ),
         _describe_secure(
             results["secure"],
@@ -180,37 +225,26 @@ def summarize_results(results: Mapping[str, Results]) -> str:
             + ", against plain SecAgg+",
         ),
     ]
-    return format_table(_HEADER, rows)
 
 
-def list_typical_results(
-    results: Mapping[str, Results],
-) -> dict[str, tuple[float, float]]:
-    """Return the total ratio and difference of each task in the README's opening."""
-    found, sites = {}, results["large-training"]
-    for task in large_training.NETWORKS:
-        gaps = large_training.list_gaps(sites, task, DEFAULT_LINKS, PLAIN_LINKS)
-        found[task] = large_training.compute_total_ratio(sites, task), fmean(gaps)
-    for runs, tasks in (
-        (results["sampled"], SAMPLED_TASKS),
-        (results["cross-device"], cross_device.MAIN_TASKS),
-    ):
-        for task in tasks:
-            ratio = cross_device.compute_ratio(runs, task, "default", "up", "down")
-            found[task] = ratio, fmean(cross_device.list_gaps(runs, task, "default"))
-    for task in whole_runs.TASKS:
-        ratio, gaps = whole_runs.compare_row(results["whole-runs"], task)
-        found[task] = ratio, fmean(gaps)
-    return found
+def summarize_typical_tasks(results: Mapping[str, Results]) -> str:
+    """Return the table from which the README's range of ratios follows."""
+    rows = starmap(_format_outcomes, list_typical_outcomes(results).items())
+    return format_table(("Typical federation", *_COLUMNS), rows)
+
+
+def summarize_other_tasks(results: Mapping[str, Results]) -> str:
+    """Return the table of the tasks that the README's range leaves out."""
+    return format_table(("Other tasks", *_COLUMNS), _describe_other_tasks(results))
 
 
 def summarize_typical_saving(results: Mapping[str, Results]) -> str:
-    """Return the README's opening, with the ratios of the tasks that keep its bound."""
-    typical = list_typical_results(results).values()
-    ratios = [ratio for ratio, gap in typical if -gap <= MAX_POINTS_LOST]
+    """Return the README's opening, with the ratios of all typical tasks."""
+    rows = list_typical_outcomes(results).values()
+    ratios = [outcome.ratio for outcomes in rows for outcome in outcomes]
     return (
         "fl-lowrank compresses federated learning with [Flower](https://flower.ai). "
-        "Neural networks [typically](docs/benchmarks.md#summary) train with "
+        f"Neural networks {_link('typically', 'summary')} train with "
         f"**{_format_range(ratios, '.0f', TIMES)} "
         f"less traffic**, within {MAX_POINTS_LOST} percentage "
         "points of their uncompressed accuracy. "
@@ -235,7 +269,7 @@ def summarize_default(results: Mapping[str, Results]) -> str:
         own, plain = ({"task": task, **side} for side in scores.sides)
         rows.append(
             [
-                _link(title, scores.link.removeprefix("#")),
+                _link(title, scores.section),
                 _format_range(runs.list_values("seed", own), "d"),
                 *(f"{runs.average(scores.figure, **x):.1f}%" for x in (plain, own)),
                 f"{runs.divide([sizes], plain, own):.0f}{TIMES}",
@@ -259,7 +293,11 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
 def summarize_main_costs(results: Mapping[str, Results]) -> str:
     """Return the README's items on the worst loss of accuracy, and on the CPU time."""
     worst = -min(map(fmean, list_losses(results).values()))
-    brief = _format_range(training.list_cpu_factors(results["training"]), ".1f")
+    factors = [
+        training.compute_cpu_factor(results["training"], task)
+        for task in training.TASKS
+    ]
+    brief = _format_range(factors, ".1f")
     cnn = results["comparison"].divide(
         ["seconds"], *SCORES["comparison"].sides, task="cifar10", seed=SEEDS[0]
     )
@@ -278,13 +316,13 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
         1.0 / results["large-models"].compute_ratio(f"{end}_ram", model=ram.GPT2)
         for end in ("server", "client")
     )
-    cpu_time = _link("CPU time", "accuracy-and-traffic", "../")
+    cpu_time = format_link("CPU time", "accuracy-and-traffic", "../")
     return (
         f"- {cpu_time}: several times that of plain Flower, if clients train only "
         "briefly.\n"
-        f"- {_link('RAM', 'ram-and-cpu-time', '../')}: in a run with GPT-2, the "
-        f"server's peak RAM was {server:.0%} of the peak with plain Flower. A client's "
-        f"peak RAM was {client:.0%} of the peak with plain Flower.\n"
+        f"- {format_link('RAM', 'ram-and-cpu-time', '../')}: in a run with GPT-2, "
+        f"the server needed {server:.0%} of plain Flower's peak RAM, and a client "
+        f"needed {client:.0%}.\n"
         f"- {_describe_import_cost(results['fresh-processes'])}\n"
     )
 
@@ -292,21 +330,21 @@ def summarize_costs(results: Mapping[str, Results]) -> str:
 def _describe_import_cost(runs: Results) -> str:
     app = fresh_processes.APPS["NumPy app"]
     (added,) = runs.subtract_plain("cpu_seconds", **app)
-    mbit = runs.compute_break_even("cpu_seconds", **app)
-    millions = 10.0 / mbit * fresh_processes.count_weights(app) / 1e6
+    link = format_link("Importing PyTorch", "a-new-process-for-each-message", "../")
     return (
-        f"{_link('Importing PyTorch', 'a-new-process-for-each-message', '../')}: on a "
-        f"SuperNode, an app that does not use PyTorch needs {added:.0f} s more CPU "
-        "time for each message with a model. We estimate that its rounds get shorter "
-        f"from about {millions:.1f} million float32 weights on a link of 10 Mbit/s. "
-        "That size grows at least in proportion to the bandwidth. A client that runs "
-        "`start_client` pays for the import only once."
+        f"{link}: on a SuperNode, an app that does not use PyTorch needs {added:.0f} s "
+        "more CPU time for each message with a model, so [a small model's rounds get "
+        "longer](tuning.md#will-it-help-me). A client that runs `start_client` pays "
+        "for the import only once."
     )
 
 
 #: The functions that return the headline figures, by the names of their blocks.
 SUMMARIES = {
-    "summary": summarize_results,
+    "typical-tasks": summarize_typical_tasks,
+    "other-tasks": summarize_other_tasks,
+    "savings": tabulate_savings,
+    "break-even": summarize_break_even,
     "losses": summarize_losses,
     "family-highlights": summarize_families,
     "default-highlights": summarize_default,

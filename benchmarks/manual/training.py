@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import fmean, median
+from statistics import fmean
 
 from .. import accuracy
 from .policy import Setup, describe_task
@@ -26,7 +26,7 @@ _LONG_TASKS = {
         num_rounds=100,
     )
 }
-_TASKS = accuracy.TASKS | _LONG_TASKS
+TASKS = accuracy.TASKS | _LONG_TASKS
 #: The long tasks are slow, and FedAdagrad's differences vary by 2 points between seeds.
 #: Its seeds below 115 were used for tuning.
 _SEEDS = {
@@ -63,19 +63,19 @@ _DESCRIPTIONS = {
 
 def measure(task: str, seed: int, *, compressed: bool) -> Figures:
     """Return a run's accuracy, bytes and CPU seconds."""
-    found = accuracy.run_task(_TASKS[task], seed, {} if compressed else None)
+    found = accuracy.run_task(TASKS[task], seed, {} if compressed else None)
     sizes = {"up": found.bytes_up, "down": found.bytes_down}
     return {"accuracy": found.accuracy, **sizes, "seconds": found.seconds}
 
 
 def describe(task: str, seed: int, *, compressed: bool) -> Setup | None:
     """Return the setup of a run."""
-    return describe_task(_TASKS[task], {} if compressed else None)
+    return describe_task(TASKS[task], {} if compressed else None)
 
 
 def list_gaps(results: Results) -> list[float]:
     """Return each task's mean accuracy minus that of plain Flower, in points."""
-    return [fmean(results.subtract_plain("accuracy", task=task)) for task in _TASKS]
+    return [fmean(results.subtract_plain("accuracy", task=task)) for task in TASKS]
 
 
 def _select_timed_runs(task: str) -> Settings:
@@ -86,47 +86,42 @@ def _select_timed_runs(task: str) -> Settings:
     return {"task": task, "seed": _SEEDS.get(task, SEEDS)[0]}
 
 
-def list_cpu_factors(results: Results) -> list[float]:
-    """Return each task's CPU time with compression, over that without."""
-    pairs = map(_select_timed_runs, _TASKS)
-    return [1.0 / results.compute_ratio("seconds", **pair) for pair in pairs]
+def compute_cpu_factor(results: Results, task: str) -> float:
+    """Return a task's CPU time with compression, over that without."""
+    return 1.0 / results.compute_ratio("seconds", **_select_timed_runs(task))
 
 
 def list_break_even_speeds(results: Results) -> list[float]:
     """Return each task's break-even speed in Mbit/s."""
-    pairs = map(_select_timed_runs, _TASKS)
+    pairs = map(_select_timed_runs, TASKS)
     return [results.compute_break_even("seconds", **pair) for pair in pairs]
 
 
 def tabulate(results: Results) -> str:
     """Return one row per task, and the mean difference."""
     headings = "Task", "What differs", "Plain Flower", "Difference (pp)"
-    gaps = {task: results.subtract_plain("accuracy", task=task) for task in _TASKS}
+    gaps = {task: results.subtract_plain("accuracy", task=task) for task in TASKS}
     rows = [
         (
             *(f"`{task}`", _DESCRIPTIONS[task]),
             f"{results.average('accuracy', task=task, compressed=False):.1f}%",
             format_mean(gaps[task], "+.2f"),
             *results.format_ratios(task=task),
-            f"{cpu_factor:.1f}",
+            f"{compute_cpu_factor(results, task):.1f}",
         )
-        for task, cpu_factor in zip(_TASKS, list_cpu_factors(results), strict=True)
+        for task in TASKS
     ]
     ratios = "Uplink ratio", "Downlink ratio", "Total ratio", "Relative CPU time"
     mean = fmean(map(fmean, gaps.values()))
     table = format_table((*headings, *ratios), rows)
-    speed = median(list_break_even_speeds(results))
-    return (
-        f"{table}\nThese differences average {mean:+.2f} pp. The median "
-        f"[break-even speed](#when-compression-saves-time) is {speed:.0f} Mbit/s.\n"
-    )
+    return f"{table}\nThese differences average {mean:+.2f} pp.\n"
 
 
 TRAINING = Benchmark(
     measure,
     pair_runs(
         {"task": task, "seed": seed}
-        for task in _TASKS
+        for task in TASKS
         for seed in _SEEDS.get(task, SEEDS)
     ),
     tabulate,

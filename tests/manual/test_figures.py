@@ -27,7 +27,7 @@ def test_all_runs_were_measured_with_todays_policy(name: str) -> None:
 
 
 def test_every_file_belongs_to_a_benchmark_that_the_manual_shows() -> None:
-    assert {path.stem for path in FOLDER.iterdir()} == set(BENCHMARKS)
+    assert {path.stem for path in FOLDER.glob("*.json")} == set(BENCHMARKS)
     text = "".join(path.read_text("utf-8") for path in pages.PAGES)
     for name in (*BENCHMARKS, *pages.SUMMARIES):
         assert text.count(f"<!-- results: {name} -->") == 1, name

@@ -14,8 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
 from benchmarks.manual import catalog, losses
-from benchmarks.manual.results import FOLDER
-from benchmarks.manual.summary import list_typical_results
+from benchmarks.manual.results import FOLDER, TIMES
 from fl_lowrank.clients import CompressionMod, build_gradient_fn
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.digit_apps import X, Y, accuracy, sgd
@@ -114,6 +113,17 @@ def test_each_printed_setting_saves_what_the_readme_claims():
     assert all(uplink > 10 for uplink, _ in families)
 
 
+def test_the_opening_follows_from_the_table_that_it_links_to():
+    opening, _, _ = README.partition("```")
+    assert "[typically](docs/benchmarks.md#summary)" in opening
+    _, summary = BENCHMARKS.split("## Summary")
+    first_table, _, _ = summary.partition("<!-- end -->")
+    ratios = list(map(int, re.findall(rf"(\d+){TIMES}", first_table)))
+    assert f"**{min(ratios)}{TIMES} to {max(ratios)}{TIMES} less traffic**" in opening
+    gaps = map(float, re.findall(r"[+-]\d+\.\d+", first_table))
+    assert min(gaps) >= -losses.MAX_POINTS_LOST
+
+
 def test_the_opening_links_to_each_task_that_misses_its_bound():
     opening, _, _ = README.partition("```")
     assert "within 0.5 percentage points" in opening
@@ -123,11 +133,9 @@ def test_the_opening_links_to_each_task_that_misses_its_bound():
     section, _, _ = rest.partition("## ")
     listed = re.findall(r"^\| `(.+?)`", section, re.MULTILINE)
     assert listed == [task for _, task in losses.list_losses(results)]
-    typical = list_typical_results(results)
-    assert {task for task, (_, gap) in typical.items() if gap < -0.5} <= set(listed)
     covered = {name for name, _ in losses.list_differences(results)}
     assert covered == losses.SCORES.keys()
-    for path in FOLDER.iterdir():
+    for path in FOLDER.glob("*.json"):
         assert path.stem in covered or '"accuracy"' not in path.read_text("utf-8")
 
 

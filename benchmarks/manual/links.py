@@ -1,0 +1,16 @@
+"""Links from generated text to the sections that show the measurements."""
+
+from __future__ import annotations
+
+#: The sections of ``docs/benchmarks.md``; all others are in ``docs/results/README.md``.
+_MAIN_SECTIONS = (
+    *("summary", "where-the-default-loses-accuracy", "the-three-families"),
+    *("why-not-something-simpler", "slow-links", "when-compression-saves-time"),
+    "ram-and-cpu-time",
+)
+
+
+def format_link(title: str, section: str, docs: str = "") -> str:
+    """Format a link to a section, for a page whose path to ``docs/`` is `docs`."""
+    page = "benchmarks.md" if section in _MAIN_SECTIONS else "results/README.md"
+    return f"[{title}]({docs}{page}#{section})"

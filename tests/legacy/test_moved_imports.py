@@ -11,9 +11,9 @@ import pytest
 from flwr.server.client_proxy import ClientProxy
 from flwr.server.server import Server, fit_clients
 
-PAGE = (
-    Path(__file__).parents[2] / "docs" / "how-to" / "legacy-api.md"
-).read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "legacy-api.md").read_text(
+    "utf-8"
+)
 ROWS = re.findall(r"^\| (`flwr\..*) \| (.*) \|$", PAGE, re.MULTILINE)
 #: The replacement of each old module or name in the table.
 MOVES = {

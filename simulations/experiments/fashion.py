@@ -168,11 +168,11 @@ FASHION_UNEQUAL = Experiment(
     seeds=(0, 1, 2),
 )
 
-#: The default compression against plain Flower on slow links: accuracy by time and by
-#: traffic. ``start-seconds`` is the overhead of a deployed round, in addition to
-#: training and transfers.
+#: The default uplink and a custom downlink against plain Flower on slow links: accuracy
+#: by time and by traffic. ``start-seconds`` is the overhead of a deployed round, in
+#: addition to training and transfers.
 FASHION_LINES = Experiment(
-    description="the default against plain Flower, on slow links",
+    description="a custom downlink and the default uplink, on slow links",
     num_clients=4,
     common={
         "dataset": "fashion-mnist",

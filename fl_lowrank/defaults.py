@@ -36,8 +36,6 @@ MOMENTUM_DOWNLINK = "waterfill(ratio=0.02, overall=2.0, updates=1.0)"
 #: The preset "precise", which also replaces the others if there are control variates.
 VARIATES_UPLINK = "waterfill(nmse=0.001)"
 VARIATES_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
-#: The default downlink of releases 0.6 to 0.8: 2% of the model's bytes, or more.
-DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.

@@ -1,1 +1,1 @@
-"""What the front ends share: the settings, the run, and the loops over rounds."""
+"""What the front ends share: the run, and the loops over its rounds."""

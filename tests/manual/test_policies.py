@@ -122,7 +122,7 @@ def test_a_preset_outdates_the_runs_that_use_the_changed_part(
 def test_a_new_preset_or_an_unused_constant_outdates_nothing(monkeypatch):
     monkeypatch.setitem(defaults.PRESETS, "new", defaults.Preset(LOOSE, LOOSE))
     monkeypatch.setattr(defaults, "NEW_UPLINK", LOOSE, raising=False)
-    monkeypatch.setattr(defaults, "DOWNLINK_50X", LOOSE)
+    monkeypatch.setattr(defaults, "DEFAULT_TIMEOUT", 60.0)
     assert not [name for name in BENCHMARKS if load_results(name).list_missing()]
 
 

@@ -9,12 +9,13 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from fl_lowrank.defaults import DOWNLINK_50X
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import Arrays, Overriding, app_of, record_of, train
 
 NUM_CLIENTS, SIZE, RANK = 6, 600, 10
+#: A downlink with an error target: 2% of the model's bytes, or more.
+DOWNLINK_50X = "waterfill(ratio=0.02, nmse=exponential(0.05, 0.9, rounds=20))"
 
 
 def normal(*seed: int, size: tuple[int, ...]) -> np.ndarray:

@@ -16,13 +16,11 @@ from bs4 import BeautifulSoup
 from docutils import nodes
 from docutils.utils.math.latex2mathml import tex2mathml
 from sphinx.application import Sphinx
-from sphinx.util.docutils import SphinxDirective
 from sphinx.writers.html5 import HTML5Translator
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import fl_lowrank
-from fl_lowrank.plan.rules import Reason
 
 project = "fl-lowrank"
 release = fl_lowrank.__version__
@@ -58,37 +56,6 @@ html_show_copyright = False
 _INDEX = Path(__file__).with_name("index.md")
 _ENTRY = re.compile(r"^(?:## (.+)|- \[(.+?)\]\((.+?)\.\w+\))", re.MULTILINE)
 _API_PAGE = re.compile(r"(?<=\]\()[\w./]+\.rst(?=#fl_lowrank\.)")
-#: Settings and wildcards in a message, which are shown as code.
-_CODE = re.compile(r'\w+=(?:\[\.\.\.\]|"\w+"|\w+)?|\*')
-
-
-class ReasonList(SphinxDirective):
-    """Lists the ledger's reasons, from the first argument to the second."""
-
-    required_arguments = 2
-
-    def run(self) -> list[nodes.Node]:
-        """Return a definition list, with the modes if the reasons differ in them."""
-        first, last = (list(Reason).index(Reason(code)) for code in self.arguments)
-        reasons = list(Reason)[first : last + 1]
-        shows_mode = len({reason.rule.mode for reason in reasons}) > 1
-        entries = (_format_reason(x, shows_mode=shows_mode) for x in reasons)
-        return self.parse_text_to_nodes("\n".join(entries))
-
-
-def _format_reason(reason: Reason, *, shows_mode: bool) -> str:
-    rule = reason.rule
-    notes = [str(rule.mode)] if shows_mode else []
-    if rule.up and not (rule.down or rule.is_shared):
-        notes.append("uplink")
-    if rule.down and not rule.up:
-        notes.append("downlink")
-    term = f"``{reason}`` ({', '.join(notes)})" if notes else f"``{reason}``"
-    text = f"The array {rule.message}."
-    if rule.setting:
-        text += f" To change that: {rule.setting}."
-    text = _CODE.sub(r"``\g<0>``", text)
-    return f"{term}\n    {text}\n"
 
 
 def add_navigation(app: Sphinx, name: str, source: list[str]) -> None:
@@ -144,8 +111,7 @@ def write_mathml(writer: HTML5Translator, node: nodes.math | nodes.math_block) -
 
 
 def setup(app: Sphinx) -> None:
-    """Register this file's directive and event handlers."""
-    app.add_directive("reasons", ReasonList)
+    """Register this file's renderer of formulas and its event handlers."""
     app.add_html_math_renderer("mathml", (write_mathml, None), (write_mathml, None))
     app.connect("source-read", add_navigation)
     app.connect("source-read", link_api_entries)

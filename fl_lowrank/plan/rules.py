@@ -1,7 +1,7 @@
 """The ordered table of rules that gives each array its plan.
 
-The first rule that applies decides. Uplink, downlink, ledger, log and the API reference
-all read `Reason`, so a new rule is one more member of it; a rule for arrays must come
+The first rule that applies decides. Uplink, downlink, ledger, log and the manual all
+read `Reason`, so a new rule is one more member of it; a rule for arrays must come
 before `Reason.DEFAULT`, which applies to every array.
 
 A sender plans twice: before it encodes, and again when it knows what the receiver

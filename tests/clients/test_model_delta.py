@@ -1,4 +1,4 @@
-"""The plans of a reply's arrays: the reasons of docs/reference/reasons.rst."""
+"""The plans of a reply's arrays: the reasons of docs/reference/reasons.md."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""The API reference has every name that its modules export, and every reason."""
+"""The reference has every name that its modules export, and every reason."""
 
 import importlib
 import re
 from pathlib import Path
 
 from fl_lowrank.plan.rules import Reason
+from tests.manual import reasons_page
 
 REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 
@@ -18,9 +19,12 @@ def test_sphinx_finds_the_names_that_are_imported_on_use():
         assert set(getattr(module, "__all__", ())) <= set(dir(module)), module.__name__
 
 
+def test_the_page_of_reasons_matches_the_rules():
+    assert reasons_page.PAGE.read_text("utf-8") == reasons_page.render(), (
+        "regenerate the page with python -m tests.manual.reasons_page"
+    )
+
+
 def test_each_reason_of_the_ledger_is_listed_once():
-    page = (REFERENCE / "reasons.rst").read_text("utf-8")
-    every, listed = list(Reason), []
-    for first, last in re.findall(r"reasons:: (\S+) (\S+)", page):
-        listed += every[every.index(first) : every.index(last) + 1]
-    assert sorted(listed) == sorted(every)
+    listed = re.findall(r"^\| `([\w-]+)`", reasons_page.render(), re.MULTILINE)
+    assert sorted(listed) == sorted(Reason)

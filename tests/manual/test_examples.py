@@ -95,8 +95,8 @@ def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
     strategy = Compressed(create_fedavg(), seed=0)
     federate(strategy, side=WITHOUT_SIZE_FLOOR, num_rounds=4)
     assert_quoted("how-to/initial-model.md", "the initial model makes up", caplog.text)
-    run_block("reference/downlink.md", "ledger.rounds()", strategy=strategy)
-    assert_quoted("reference/downlink.md", " bytes\n", capsys.readouterr().out)
+    run_block("guide/concepts.md", "ledger.rounds()", strategy=strategy)
+    assert_quoted("guide/concepts.md", " bytes\n", capsys.readouterr().out)
     run_block("reference/lossless-arrays.md", "ledger.arrays()[", strategy=strategy)
     assert capsys.readouterr().out.splitlines()[0].endswith("compressed initial")
 

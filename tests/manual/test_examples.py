@@ -97,14 +97,14 @@ def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
     assert_quoted("how-to/initial-model.md", "the initial model makes up", caplog.text)
     run_block("guide/concepts.md", "ledger.rounds()", strategy=strategy)
     assert_quoted("guide/concepts.md", " bytes\n", capsys.readouterr().out)
-    run_block("reference/lossless-arrays.md", "ledger.arrays()[", strategy=strategy)
+    run_block("reference/guarantees.md", "ledger.arrays()[", strategy=strategy)
     assert capsys.readouterr().out.splitlines()[0].endswith("compressed initial")
 
 
 def test_the_log_explains_an_array_that_clients_keep(caplog):
     own = torch.randn(WITHOUT_SIZE_FLOOR, WITHOUT_SIZE_FLOOR)
     federate(Compressed(create_fedavg(), seed=0), lambda _: own, side=len(own))
-    assert_quoted("reference/lossless-arrays.md", "cost most", caplog.text)
+    assert_quoted("reference/guarantees.md", "cost most", caplog.text)
 
 
 @pytest.mark.ci

@@ -1,7 +1,11 @@
 """Raises a preset's size targets for a small model, and for rarely sampled clients.
 
 A SuperLink adds about 11 kB to each exchange. A message below a few kB therefore saves
-hardly any traffic, while its error costs a small model much accuracy.
+hardly any traffic, while its error costs a small model much accuracy. The legacy gRPC
+transport has far less overhead, so there the floor raises the traffic by more.
+
+The floor is a target, and nothing is padded: an update of zeros stays tiny. Arrays in
+float16 are compressed as float32, so the same target gives them twice the bytes.
 """
 
 from __future__ import annotations

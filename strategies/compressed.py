@@ -246,10 +246,11 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         of all clients. It has no effect with ``"ef"`` or ``"plain"``.
     max_norm : float, optional
         A multiple of the typical update norm; larger updates are rejected, logged and
-        counted in the ledger. The manual's page on fault tolerance defines the typical
-        norm. Sketches are not checked, because they are decoded only after
-        summation. ``None`` rejects only NaN and norms above 1e18, and also stops the
-        server from keeping updates within a clipping bound that it has detected.
+        counted in the ledger. The typical norm is about the median of recent updates,
+        and at least 1% of the norm of the model or of the largest accepted update.
+        Sketches are not checked, because they are decoded only after summation.
+        ``None`` rejects only NaN and norms above 1e18, and also stops the server from
+        keeping updates within a clipping bound that it has detected.
     moments : bool or Moments, optional
         Whether the moments of the clients' optimizers, such as AdamW, are averaged too,
         so that each round starts from the previous mean; see

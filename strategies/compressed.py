@@ -232,11 +232,11 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         API, the rounds that the checkpoint covers are skipped, so ``num_rounds``
         remains the total number of rounds.
     memory : str
-        How the server stores the aggregated feedback state of ``"ef21"`` and similar
-        methods. ``"sum"`` keeps only the sum over all clients. ``"per-node"`` also
-        keeps each client's vector on disk, for strategies that need individual updates,
-        but is usually less accurate under partial participation. Legacy strategies and
-        those that override ``start`` always use ``"per-node"``.
+        How the server stores the aggregated feedback state of a stateful method, such
+        as ``"ef21"``. ``"sum"`` keeps only the sum over all clients. ``"per-node"``
+        also keeps each client's vector on disk, for strategies that need individual
+        updates, but is usually less accurate under partial participation. Legacy
+        strategies and those that override ``start`` always use ``"per-node"``.
     memory_dir : str or Path, optional
         The folder of the vectors of ``memory="per-node"``. By default it is next to the
         checkpoint, or a temporary file if there is no checkpoint.

@@ -30,6 +30,11 @@ _INTRODUCTION = """\
 Each argument has one line here, with its default. The [API reference](flower.rst) has
 the full descriptions, as does `help(Compressed)`. For advice, see
 [Choosing the compression](../guide/tuning.md).
+
+Two arguments can weaken privacy without a warning. Omit `linear=True` if your app adds
+its own noise, since the noisy BatchNorm statistics would be replaced by their exact
+mean. Never set [`replays=True`](../guide/concepts.md#replays) with group or personal
+models.
 """
 _PRESET_ROWS = "".join(
     f'| `preset="{name}"` | `{uplink}` | `{downlink}` |\n'
@@ -52,13 +57,16 @@ _ENVIRONMENT = """\
 
 | Variable | Sets |
 |---|---|
-| `FL_LOWRANK_REFERENCE_BYTES` | the server's [room for references](downlink.md#cost) |
-| `FL_LOWRANK_MEMORY_DIR` | the folder of the [client state](client-state.md#location) |
+| `FL_LOWRANK_REFERENCE_BYTES` | the server's \
+[room for references](fault-tolerance.md#stored-references) |
+| `FL_LOWRANK_MEMORY_DIR` | the folder of the \
+[client state](../how-to/operations.md#the-state-folder) |
 | `XDG_STATE_HOME`, `LOCALAPPDATA` | the parent of that folder's default |
 | `TMPDIR` | the folder of temporary files |
-| `FL_LOWRANK_SHARD_BYTES` | the [shard size](client-state.md#large-models) |
+| `FL_LOWRANK_SHARD_BYTES` | the \
+[shard size](../how-to/operations.md#large-models) |
 | `FL_LOWRANK_IMPORT` | comma-separated modules with custom compressors |
-| `FL_LOWRANK_DATA` | the folder of the [datasets](../guide/simulations.md#datasets) |
+| `FL_LOWRANK_DATA` | the folder of the [datasets](simulations.md#datasets) |
 | `XDG_CACHE_HOME` | where datasets are downloaded otherwise |
 """
 _LEDGER = """\

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import textwrap
 from collections.abc import Iterable, Sequence
+from logging import WARNING
 from typing import TYPE_CHECKING
+
+from fl_lowrank.errors import log
 
 if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
     from matplotlib.figure import Figure
@@ -39,7 +43,21 @@ def _escape_missing(text: str, font: FontProperties) -> str:
     for character in set(text) - {"\n"}:
         if not any(face.get_char_index(ord(character)) for face in faces):
             text = text.replace(character, ascii(character)[1:-1])
+            _warn_of_missing_glyph(", ".join(font.get_family()))
     return text
+
+
+@functools.cache
+def _warn_of_missing_glyph(families: str) -> None:
+    """Warn once for each font setting, since a report repeats its labels many times."""
+    log(
+        WARNING,
+        "The figures' font (%s) lacks some characters of the labels, which therefore "
+        "appear as codes such as \\u65e5. Name an installed font that has them in a "
+        "file matplotlibrc in your working folder, with a line such as "
+        "'font.family: Noto Sans CJK JP'.",
+        families,
+    )
 
 
 def wrap_label(label: str, width: int) -> str:

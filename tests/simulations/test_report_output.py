@@ -12,6 +12,7 @@ from rich.console import Console
 
 import simulations
 from fl_lowrank.__main__ import main as run_program
+from fl_lowrank.compare import figure_text
 from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
 from simulations.common.console import create_console
 from simulations.config import Settings
@@ -86,6 +87,15 @@ def test_the_legend_shows_any_name(saved, tmp_path):
     draw_labels(tmp_path / "a.png", f"{NAME} ü数")
     (text,) = saved[0].legends[0].get_texts()
     assert text.get_text() == rf"{NAME} ü\u6570"
+
+
+def test_a_missing_glyph_gives_one_warning_with_the_remedy(saved, tmp_path, caplog):
+    figure_text._warn_of_missing_glyph.cache_clear()
+    draw_labels(tmp_path / "a.png", "ü")
+    assert "matplotlibrc" not in caplog.text
+    draw_labels(tmp_path / "a.png", "数据")
+    (warning,) = (x for x in caplog.messages if "matplotlibrc" in x)
+    assert "font.family" in warning
 
 
 def test_a_locked_figure_does_not_end_the_report(stored, tmp_path, monkeypatch, capsys):

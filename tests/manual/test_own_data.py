@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from ast import literal_eval
 from dataclasses import replace
 from pathlib import Path
+from runpy import run_path
 
 import numpy as np
 import pandas as pd
@@ -22,10 +24,10 @@ from simulations.runner.in_process import train_over_loopback
 from simulations.storage.results import RunFolder
 from tests.support import simulation_runs
 
-PAGE = (Path(__file__).parents[2] / "docs" / "how-to" / "own-data.md").read_text(
-    "utf-8"
-)
-NPZ, IMAGES, SITES = re.findall(
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs" / "how-to" / "own-data.md").read_text("utf-8")
+PROGRAMS = ROOT / "examples" / "own-data"
+NPZ, IMAGES = re.findall(
     r"```python\n([^`]*)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
 )
 
@@ -58,11 +60,10 @@ def prepare_images():
 
 
 def prepare_sites():
-    code, command = SITES
-    Path("sites.py").write_text(code)
+    shutil.copy(PROGRAMS / "sites.py", ".")
     x, y = load_digits(n_class=4, return_X_y=True, as_frame=True)
     (x / 16).assign(label=y).to_csv("table.csv", index=False)
-    return command.split()
+    return re.search(r"simulate (--dataset sites\.py.*)", PAGE)[1].split()
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +94,8 @@ def test_the_first_command_reaches_the_stated_accuracy(capsys):
     train_over_loopback(run.num_clients, replace(run.settings, out=str(root)))
     assert RunFolder(root).read_rounds()[-1]["accuracy"] > 0.9
     Path("digits.npz").unlink()
-    exec(re.search(r"```python\n(import json[^`]*)", PAGE)[1], {})
+    exec(re.search(r"```python\n(from fl_lowrank[^`]*)", PAGE)[1], {})
+    run_path(PROGRAMS / "predict_samples.py")
     w1, b1, w2, b2 = (x.numpy() for x in torch.load(root / "model.pt").values())
     logits = (load_digits().data[:5] / 16 @ w1.T + b1).clip(0) @ w2.T + b2
     assert capsys.readouterr().out == f"{list(map(str, logits.argmax(axis=1)))}\n"
@@ -109,7 +111,7 @@ def test_a_table_learns_and_its_model_classifies_new_rows(capsys):
     labels = table.pop("Churn")
     table.iloc[:, ::-1].to_csv("new.csv", index=False)
     Path("churn.csv").unlink()
-    exec(re.findall(r"```python\n(import json[^`]*)", PAGE)[1], program := {})
+    program = run_path(PROGRAMS / "predict_rows.py")
     data = load_dataset(run.settings.dataset)  # which is cached
     is_test = choose_test_samples(labels.to_numpy(str), "table")
     torch.testing.assert_close(program["x"][is_test], data.test_x)
@@ -120,14 +122,14 @@ def test_a_table_learns_and_its_model_classifies_new_rows(capsys):
 
 
 def encode_rows(text, monkeypatch):
-    """Return the features that the manual's program gives to the model of a table."""
+    """Return the features that the example program gives to the model of a table."""
     columns = [{"name": "a", "mean": 1, "std": 2}, {"name": "b", "categories": ["u"]}]
     task = {"columns": columns, "class_names": ["no", "yes"]}
     Path("runs/churn").mkdir(parents=True)
     RunFolder(Path("runs/churn")).write("config.json", {"task": task})
     Path("new.csv").write_text(f"a,b\n{text}")
     monkeypatch.setattr("simulations.load_model", lambda _: torch.nn.Identity())
-    exec(re.findall(r"```python\n(import json[^`]*)", PAGE)[1], program := {})
+    program = run_path(PROGRAMS / "predict_rows.py")
     return program["x"].tolist()
 
 

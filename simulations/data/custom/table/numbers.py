@@ -1,4 +1,10 @@
-"""Read a column as numbers, in the notations of people and spreadsheets."""
+"""Read a column as numbers, in the notations of people and spreadsheets.
+
+The notations include ``36,6``, ``1,234.5``, ``1 234,5``, ``$12``, ``(12)`` for -12, and
+``72 kg`` if all numbers of the column have that unit. A cell is missing if it is empty,
+or holds ``?``, a dash, ``NA``, ``N/A``, ``NaN``, ``null``, ``None``, an infinity, or
+one of Excel's errors.
+"""
 
 from __future__ import annotations
 

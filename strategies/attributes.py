@@ -52,6 +52,10 @@ class Namespace(dict[str, Any]):
 
     ``patch.object`` and pytest's ``monkeypatch`` restore what they find there. They
     undo other patches by deleting the attribute, which would lose the original value.
+
+    Older versions of pytest, such as 8.4, undo a patch by assigning the old value. An
+    omitted setting then counts as passed: ``node_timeout`` is 600 again, but ends a run
+    that would otherwise keep waiting for nodes.
     """
 
     def __init__(

@@ -50,7 +50,8 @@ class Fault:
         Whether the node is unreachable in this exchange. The server gets Flower's error
         reply for a node whose heartbeat has lapsed.
     damage_request, damage_reply
-        Whether one byte in the message's arrays is corrupted.
+        Whether one byte in the message's arrays is corrupted. Flower's own strategies
+        do not detect that.
     """
 
     request: Copies = DELIVERED

@@ -41,6 +41,10 @@ class LoopbackGrid(Network, Grid):
     type. A lost reply is simply missing, as after Flower's timeout. The grid never
     sleeps, so ``timeout`` has no effect. Calls from several threads run one at a time.
 
+    Where Flower's simulation and deployment differ, the grid behaves like a deployment.
+    After an exception, a client keeps its changes to ``context.state``. A reply becomes
+    an error if its node disconnects before the server fetches the reply.
+
     Parameters
     ----------
     client_app

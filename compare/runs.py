@@ -67,6 +67,16 @@ def compare_app(
     that is passed as objects, of the working directory. After Ctrl-C, the finished runs
     are returned. Print the result to see its table.
 
+    Runs with the same seed are paired: the global generators of Python, NumPy, PyTorch,
+    TensorFlow and MLX are seeded for each message, and so is ``default_rng()``. The
+    server has its own process, and so has each client script; other clients share one.
+    Objects reach these processes through cloudpickle, with the globals that they use.
+
+    A timeout counts only a client's own time, not its wait for the others. A late
+    client is not interrupted, but its reply is dropped. The copy of the folder omits
+    ``.git`` and virtual environments. If the main script's path is absolute or leads
+    out of the working directory, the scripts run in the main script's folder.
+
     Parameters
     ----------
     app : path, ServerApp or callable

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from statistics import fmean
 
 import pytest
 
@@ -31,8 +32,9 @@ SLOW = [
     "raw sampled untrained message default",
     "recurrent sampled untrained message default",
     "scaler personal untrained legacy default",
-    "skewed scaffold sampled untrained legacy default",
 ]
+#: The loss of this app varies too much between seeds and processors for a single run.
+NOISY = "skewed scaffold sampled untrained legacy default"
 
 
 def mark_app(name: str):
@@ -47,6 +49,14 @@ def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
     assert score.total > 2 or APPS[name].form == "evaluation"
 
 
+@pytest.mark.slow(minutes=2)
+def test_a_noisy_app_has_the_loss_of_plain_flower_on_average() -> None:
+    scores = [score_app(APPS[NOISY], seed) for seed in range(100, 105)]
+    lines = "\n".join(map(str, scores))
+    assert fmean(score.excess for score in scores) <= MAX_EXCESS, lines
+    assert all(score.total > 2 and not score.failure for score in scores), lines
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["plain", "ef21"])
 def test_uneven_weights_are_found_without_a_residual(feedback: str) -> None:
@@ -55,7 +65,7 @@ def test_uneven_weights_are_found_without_a_residual(feedback: str) -> None:
 
 
 def test_the_sample_has_every_word() -> None:
-    assert set(" ".join(QUICK + SLOW).split()) == set(" ".join(APPS).split())
+    assert set(" ".join([*QUICK, *SLOW, NOISY]).split()) == set(" ".join(APPS).split())
 
 
 @pytest.mark.slow

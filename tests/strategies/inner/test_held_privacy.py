@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache
 from unittest.mock import Mock
 
@@ -274,7 +275,41 @@ def test_a_checkpoint_that_overlooked_the_clipping_resumes_safely(tmp_path):
     with logged() as lines:
         after = run(resumed, grid, num_rounds=3)
     assert sum("had no privacy guarantee" in x for x in lines) == 1
-    assert {(x.feedback, x.relative_step) for x in requests} == {("plain", 0.0)}
+    assert {x.feedback for x in requests} == {"plain"}
     assert not downlink_of(resumed).activity.updates
     assert resumed.ledger.round(3)["dropped"] == 0
     assert 0.1 < np.linalg.norm(after - before) < 0.5
+
+
+def describe_requests(requests):
+    """Return a round's requests without what only identifies a run or a message."""
+    identifiers = "run_id", "generation", "request_id", "applied", "seed", "deadline"
+    return {replace(request, **dict.fromkeys(identifiers)) for request in requests}
+
+
+@pytest.mark.parametrize("was_overlooked", [False, True])
+@pytest.mark.parametrize("kind", [SERVER_SIDE, CLIENT_SIDE], ids=["server", "client"])
+@pytest.mark.quick_cases("server-True")
+def test_a_resumed_run_reveals_no_more_than_an_uninterrupted_one(
+    kind, was_overlooked, tmp_path
+):
+    """Earlier releases stored what they derived from single updates, such as a step."""
+
+    def observe_last_round(strategy, grid, num_rounds):
+        requests = record_requests(grid)
+        run(strategy, grid, num_rounds)
+        return describe_requests(requests[-3:]), downlink_of(strategy).activity.updates
+
+    whole = Compressed(hold(create_private(kind)), seed=0)
+    expected = observe_last_round(whole, create_grid(KINDS[kind][1]), 3)
+
+    path, grid = tmp_path / "run", create_grid(KINDS[kind][1])
+    holder = hold(create_private(kind))
+    if was_overlooked:
+        del holder.inner
+    earlier = Compressed(holder, checkpoint=path, seed=0)
+    requests, sizes = observe_last_round(earlier, grid, 2)
+    assert any(x.relative_step for x in requests) == bool(sizes) == was_overlooked
+
+    resumed = Compressed(hold(create_private(kind)), resume=path, seed=0)
+    assert observe_last_round(resumed, grid, 3) == expected

@@ -129,6 +129,15 @@ def test_repeated_headers_are_skipped_and_counted(start, quote, read):
     assert not data.warnings
 
 
+@pytest.mark.parametrize("cell", ["size", "city", "label"])
+@pytest.mark.parametrize("padded", [" {}", "{} "])
+def test_blanks_around_any_cell_do_not_hide_a_repeated_header(cell, padded):
+    header = HEADER.replace(cell, padded.format(cell))
+    for first in HEADER, header:
+        data = tables.read(first + BODY + header + BODY)
+        assert_same_samples(data, HEADER + BODY * 2)
+
+
 def test_joined_files_may_each_have_the_title():
     data = tables.read(f"Visits\n{HEADER}{BODY}" * 2)
     assert_same_samples(data, HEADER + BODY * 2)

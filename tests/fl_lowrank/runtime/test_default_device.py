@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
+import numpy as np
 import pytest
 import torch
 
 from fl_lowrank import ModelCodec, rng
 from fl_lowrank.runtime.default_device import cpu_by_default, device_of_app
 from fl_lowrank.wire.payloads import layout_of
+from tests.support.front_ends import FRONT_ENDS, draw_model, run_front_end
 from tests.support.instances import INSTANCES
 
 
@@ -54,6 +56,22 @@ def test_device_context_of_the_app_is_restored() -> None:
             assert default_device() == "cpu"
         assert default_device() == "meta"
     assert default_device() == "cpu"
+
+
+@pytest.mark.parametrize("downlink", ["auto", None])
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.quick_cases("Compressed-auto", "legacy-None")
+def test_default_device_and_dtype_do_not_change_a_run(front_end, downlink) -> None:
+    def train() -> np.ndarray:
+        model = draw_model((96, 64))
+        (final,) = run_front_end(front_end, model, downlink=downlink, seed=0).final
+        return final
+
+    torch.set_default_dtype(torch.bfloat16)
+    chosen = train()
+    torch.set_default_device(None)
+    torch.set_default_dtype(torch.float32)
+    np.testing.assert_allclose(chosen, train(), atol=1e-6)
 
 
 @pytest.mark.slow

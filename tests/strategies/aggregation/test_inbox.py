@@ -54,8 +54,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 BAD = 1
 NUM_ROUNDS = 4
 
@@ -82,6 +80,7 @@ def check(
     assert all(f"partition-{bad}" in line and reason in line for line in rejections)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "feedback"), list(zip(ATTACKS, cycle(["ef", "ef21"]), strict=False))
 )
@@ -90,6 +89,7 @@ def test_bad_replies_are_rejected(name: str, feedback: str) -> None:
     check(change, reason, feedback, NUM_ROUNDS)
 
 
+@pytest.mark.ci
 def test_a_model_trained_on_zero_examples_is_rejected() -> None:
     def change(reply: Message) -> None:
         reply.content["metrics"]["num-examples"] = 0
@@ -97,6 +97,7 @@ def test_a_model_trained_on_zero_examples_is_rejected() -> None:
     check(change, "trained on 0 examples", "ef", NUM_ROUNDS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ATTACKS)
 def test_bad_replies_are_rejected_with_individual_updates(name: str) -> None:
     """The bad client is the first, whose reply would otherwise carry the mean."""
@@ -106,6 +107,7 @@ def test_bad_replies_are_rejected_with_individual_updates(name: str) -> None:
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
+@pytest.mark.quick_cases("ef")
 def test_a_replayed_reply_is_rejected(feedback: str) -> None:
     """The replayed reply is valid except for its request ID."""
     replies: list[bytes] = []
@@ -134,6 +136,7 @@ class Twice(FedAvg):
         return messages + again
 
 
+@pytest.mark.ci
 def test_an_unrequested_compressed_reply_is_rejected() -> None:
     compress = changing(lambda reply: put(reply, b""), BAD)
     app = quadratic_app([compress, CompressionMod()])
@@ -183,6 +186,7 @@ INCONSISTENT_CLIENTS: dict[str, tuple[str, str, Mod]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("name", INCONSISTENT_CLIENTS)
 def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -> None:
@@ -217,6 +221,7 @@ def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -
     assert all(f"partition-{BAD}: {reason}" in line for line in rejections)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_a_copy_of_another_clients_reply_is_rejected(feedback: str) -> None:
     stolen: dict[int, bytes] = {}
@@ -257,6 +262,7 @@ EXACT: dict[str, dict[str, torch.Tensor]] = {
 
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
 @pytest.mark.parametrize("name", EXACT)
+@pytest.mark.quick_cases("negative counts-FedAvg", "long real numbers-Overriding")
 def test_implausible_exact_arrays_are_rejected(name: str, inner: type[FedAvg]) -> None:
     changed = EXACT[name]
 
@@ -283,6 +289,7 @@ def test_implausible_exact_arrays_are_rejected(name: str, inner: type[FedAvg]) -
     assert len(rejections) == NUM_ROUNDS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
 def test_an_unrequested_sketch_is_checked_against_the_norm_limit(
     inner: type[FedAvg],
@@ -293,6 +300,7 @@ def test_an_unrequested_sketch_is_checked_against_the_norm_limit(
     check(with_lossy(data), "the norm of its update", "plain", NUM_ROUNDS, BAD, inner)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key", ["", "x" * 1000, 5, "partition-0", "1²3", "\0\n", None])
 def test_a_malicious_registration_does_not_affect_other_clients(key: object) -> None:
     def tamper(message, context, call_next):  # type: ignore[no-untyped-def]
@@ -336,6 +344,7 @@ def test_invalid_evaluation_replies_are_rejected() -> None:
         assert all(reason in line for line in rejections)
 
 
+@pytest.mark.ci
 def test_a_new_array_is_averaged_over_exact_and_compressed_replies() -> None:
     """A new array has no previous values that both kinds of reply could build on."""
 

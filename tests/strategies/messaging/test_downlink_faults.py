@@ -34,8 +34,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.fixture(autouse=True)
 def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,6 +46,7 @@ def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 # Exchange 1 registers the nodes; then each round is one exchange.
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_lost_reply_causes_one_redundant_delta() -> None:
     """The client is ahead of what the server assumes, and skips the first delta."""
@@ -65,6 +64,7 @@ def test_lost_reply_causes_one_redundant_delta() -> None:
     check_references(grid, strategy)
 
 
+@pytest.mark.ci
 def test_client_catches_up_after_a_lost_request() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 0): Fault(request=LOST)}))
     strategy = compress(inner())
@@ -77,6 +77,7 @@ def test_client_catches_up_after_a_lost_request() -> None:
     check_references(grid, strategy)
 
 
+@pytest.mark.ci
 def test_late_request_does_not_revert_the_reference() -> None:
     """A copy of round 1's uncompressed model arrives in round 3."""
     grid = RecordingGrid(faults=ScriptedFaults({(2, 0): Fault(request=(0, 2))}))
@@ -88,6 +89,7 @@ def test_late_request_does_not_revert_the_reference() -> None:
     assert all(not whole for _, whole in rounds[3])
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 2): Fault(lose_memory=True)}))
@@ -99,6 +101,7 @@ def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     check_references(grid, strategy)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_crash_before_the_reference_is_saved_is_detected() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 1): Fault(crash="after_reply")}))
@@ -110,6 +113,7 @@ def test_crash_before_the_reference_is_saved_is_detected() -> None:
     check_references(grid, strategy)
 
 
+@pytest.mark.ci
 def test_late_reply_does_not_affect_the_downlink() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 3): Fault(reply=late(1))}))
     strategy = compress(inner())
@@ -132,6 +136,7 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
     check_references(grid, strategy)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("where", ["context", "file"])
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
@@ -157,6 +162,7 @@ def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
         assert grid.count_uncompressed() > 2 * NUM_NODES
 
 
+@pytest.mark.ci
 def test_client_with_different_rounding_falls_back_to_uncompressed_models(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -31,8 +31,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 
 def adam() -> FedAdam:
     return FedAdam(eta=0.3, fraction_evaluate=0.0)
@@ -42,6 +40,7 @@ INNERS = {"fedavg": lambda: inner(0.5), "fedadam": adam}
 
 
 @pytest.mark.parametrize("name", INNERS)
+@pytest.mark.quick_cases("fedavg")
 def test_resumed_run_equals_an_uninterrupted_run(name: str, tmp_path: Path) -> None:
     def make(path: Path | None) -> Compressed:
         return compress(
@@ -75,6 +74,7 @@ def matrix_arrays() -> ArrayRecord:
     return ArrayRecord({"w": Array(np.zeros((40, 30), np.float32))})
 
 
+@pytest.mark.ci
 def test_clients_resynchronize_after_resuming_from_an_older_checkpoint(
     tmp_path: Path,
 ) -> None:

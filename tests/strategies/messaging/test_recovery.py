@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -12,7 +13,9 @@ from flwr.serverapp.strategy import FedAvg, FedMedian, Strategy
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
+from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.strategies import Compressed, CompressedGrid
+from fl_lowrank.strategies.messaging.recovery import Recovery
 from fl_lowrank.tools.testing import LOST, Fault, LoopbackGrid, ScriptedFaults
 from tests.support.small_runs import (
     Arrays,
@@ -22,8 +25,6 @@ from tests.support.small_runs import (
     record_of,
     train,
 )
-
-pytestmark = pytest.mark.ci
 
 K, D = 3, 12
 RNG = np.random.default_rng(4)
@@ -91,6 +92,7 @@ def likelihoods(strategy: Strategy, compressed: bool) -> list[float]:
     return seen
 
 
+@pytest.mark.ci
 def test_a_gaussian_mixture_trains_like_plain_flower() -> None:
     RNG.bit_generator.state = np.random.default_rng(5).bit_generator.state
     plain = likelihoods(FedAvg(fraction_evaluate=0.0), compressed=False)
@@ -125,6 +127,7 @@ def rotated(num_rounds: int) -> np.ndarray:
 @pytest.mark.parametrize("make", [FedAvg, FedMedian])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 @pytest.mark.usefixtures("both_shard_sizes")
+@pytest.mark.quick_cases("usual shards-None-FedAvg")
 def test_array_that_must_be_lossless_is_named(
     make: type[FedAvg], downlink: str | None
 ) -> None:
@@ -151,6 +154,7 @@ def test_array_that_must_be_lossless_is_named(
     assert lost <= 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("stop", [1, 2, 3, 4])
 def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) -> None:
     def run(*ends: int) -> np.ndarray:
@@ -174,6 +178,7 @@ def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) ->
     assert np.array_equal(run(stop, 6), run(6))
 
 
+@pytest.mark.ci
 def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
     """The loop owns the model, so the grid cannot roll it back."""
     grid = CompressedGrid(LoopbackGrid(app_of(rotate), 4), "*: topk(k=30)")
@@ -186,6 +191,7 @@ def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
 
 
 @pytest.mark.parametrize("num_failures", [1, 2])
+@pytest.mark.quick_cases("2")
 def test_compression_resumes_after_a_transient_failure(num_failures: int) -> None:
     calls, noise = iter(range(10**6)), np.random.default_rng(0)
 
@@ -206,6 +212,7 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
 
 @pytest.mark.parametrize("wraps_grid", [False, True])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
+@pytest.mark.quick_cases("None-False")
 def test_clients_that_need_the_exact_global_model_lose_one_round(
     downlink: str | None, wraps_grid: bool
 ) -> None:
@@ -263,6 +270,7 @@ def train_through_outage(rounds, front_end, error=None, **settings):
     return wrapper.ledger
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("front_end", [Compressed, CompressedGrid])
 @pytest.mark.parametrize("first", [2, 3])
 def test_compression_returns_after_a_long_outage(first, front_end) -> None:
@@ -276,6 +284,7 @@ def test_compression_returns_after_a_long_outage(first, front_end) -> None:
     assert rows[-1]["bytes_down"] < rows[-1]["bytes_down_dense"] / 4
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("resumes", [False, True])
 def test_silent_clients_do_not_end_a_run_that_has_worked(resumes, tmp_path) -> None:
     lost = {(e, node): Fault(reply=LOST) for e in range(3, 9) for node in range(2)}
@@ -292,11 +301,13 @@ def test_silent_clients_do_not_end_a_run_that_has_worked(resumes, tmp_path) -> N
     assert replies[-1] == 2
 
 
+@pytest.mark.ci
 def test_refused_updates_end_a_run_that_has_worked() -> None:
     with pytest.raises(ProtocolError, match=r"3 rounds in a row .*finite"):
         train_through_outage(range(3, 6), Compressed)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("model", ["of the clients", "zeros", "random"])
 def test_compression_is_blamed_only_for_a_model_that_it_has_changed(model) -> None:
     w = np.random.default_rng(0).normal(size=(100, 80)).astype(np.float32)
@@ -316,6 +327,7 @@ def test_compression_is_blamed_only_for_a_model_that_it_has_changed(model) -> No
     assert all(x.index("no data") < x.index("compression had") for x in warnings)
 
 
+@pytest.mark.ci
 def test_an_app_that_always_fails_triggers_no_recovery() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         raise RuntimeError("no data here")
@@ -325,6 +337,7 @@ def test_an_app_that_always_fails_triggers_no_recovery() -> None:
     assert not any("failed on a model" in line for line in lines)
 
 
+@pytest.mark.ci
 def test_failures_of_some_clients_trigger_no_recovery() -> None:
     """Six of eight clients have no data, which is no fault of compression."""
 
@@ -343,6 +356,7 @@ def test_failures_of_some_clients_trigger_no_recovery() -> None:
     np.testing.assert_allclose(result.arrays["w"].numpy(), 3, atol=0.1)
 
 
+@pytest.mark.ci
 def test_arrays_compressed_only_on_the_downlink_are_named_first() -> None:
     """Clients return `probs` losslessly, so only the downlink can break it."""
 
@@ -370,3 +384,19 @@ def test_arrays_compressed_only_on_the_downlink_are_named_first() -> None:
     line, *_ = collect_warnings(exact="")
     assert "changed ('probs', 'values')." in line
     assert not collect_warnings(exact="probs")
+
+
+def test_a_large_last_good_model_is_a_copy_outside_the_ram(monkeypatch) -> None:
+    monkeypatch.setenv(SHARD_BYTES_VARIABLE, "1000")
+    w = np.random.default_rng(0).normal(size=(500, 400)).astype(np.float32)
+    recovery = Recovery()
+    tracemalloc.start()
+    try:
+        sent = record_of(w=w)
+        recovery.record_success(1, sent, lossy=["w"])
+        sent["w"] = record_of(w=np.zeros(1))["w"]  # as the app may
+        held, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held < w.nbytes / 4
+    np.testing.assert_array_equal(recovery.last_good_model()["w"].numpy(), w)

@@ -16,8 +16,6 @@ from fl_lowrank.wire.requests import Request
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
-pytestmark = pytest.mark.ci
-
 #: Too large for the size floor, which would hide the error target.
 START = np.random.default_rng(0).normal(size=(400, 250)).astype("f4")
 
@@ -92,6 +90,7 @@ class Loop:
         return self.grid.ledger.error(round_)
 
 
+@pytest.mark.ci
 def test_new_and_long_absent_clients_keep_the_tight_target():
     ledger, _ = run([[1], *[[0]] * 10, [1], [2], [1]])
     assert [ledger.error(12), ledger.error(13)] == [TIGHT, TIGHT]
@@ -99,12 +98,14 @@ def test_new_and_long_absent_clients_keep_the_tight_target():
     assert count_tight_updates(ledger) == 2
 
 
+@pytest.mark.ci
 def test_clients_that_return_within_ten_rounds_give_the_same_model():
     rounds = [[0], [1], *[[0]] * 7, [2], [0], [1], [2]]
     np.testing.assert_array_equal(run(rounds)[1], run(rounds, uplink=DEFAULT_UPLINK)[1])
 
 
 @pytest.mark.parametrize(("preset", "nmse"), [("default", 0.02), ("compact", 0.1)])
+@pytest.mark.quick_cases("default-0.02")
 def test_a_client_without_state_is_absent_since_the_start(preset, nmse):
     loop = Loop(preset=preset)
     for round_ in 9, 10, 15:
@@ -125,6 +126,7 @@ def test_an_absent_client_has_no_bit_limit():
     assert [request.max_bits for request in loop.requests[-2:]] == [0.0, 1.0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "settings",
     [
@@ -143,6 +145,7 @@ def test_other_settings_hold_as_they_are(settings, tmp_path):
     assert not any(r.follows_absence or r.stateless_nmse for r in loop.requests)
 
 
+@pytest.mark.ci
 def test_a_busy_client_is_not_absent():
     loop = Loop()
     slow = loop.push(1, client=1)
@@ -153,6 +156,7 @@ def test_a_busy_client_is_not_absent():
     assert count_tight_updates(loop.grid.ledger) == 1  # that of the other client
 
 
+@pytest.mark.ci
 def test_an_evaluation_does_not_end_an_absence():
     loop = Loop()
     loop.exchange(1)
@@ -161,6 +165,7 @@ def test_an_evaluation_does_not_end_an_absence():
     assert loop.exchange(25) == TIGHT
 
 
+@pytest.mark.ci
 def test_tight_updates_do_not_move_the_shared_step():
     steps = []
     for others in [], [1, 2]:
@@ -174,6 +179,7 @@ def test_tight_updates_do_not_move_the_shared_step():
     assert steps[0] == steps[1] > 0.0
 
 
+@pytest.mark.ci
 def test_a_step_from_before_many_tight_updates_is_not_reused():
     loop = Loop()
     for round_ in 1, 2, 30, 31:
@@ -181,6 +187,7 @@ def test_a_step_from_before_many_tight_updates_is_not_reused():
     assert loop.exchange(32) == meets(0.3)
 
 
+@pytest.mark.ci
 def test_a_client_that_ignores_the_new_options_gets_the_target(monkeypatch):
     unpack = Request.unpack
     monkeypatch.setattr(
@@ -193,6 +200,7 @@ def test_a_client_that_ignores_the_new_options_gets_the_target(monkeypatch):
     assert count_tight_updates(loop.grid.ledger) == 1
 
 
+@pytest.mark.ci
 def test_absences_survive_a_resume(tmp_path):
     rounds, grid = [[1], *[[0]] * 11, [1]], create_grid()
     run(rounds[:11], grid, checkpoint=tmp_path / "run")
@@ -201,6 +209,7 @@ def test_absences_survive_a_resume(tmp_path):
     assert count_tight_updates(ledger) == 1
 
 
+@pytest.mark.ci
 def test_one_short_gap_does_not_relax_the_target_of_a_rarely_sampled_fleet():
     loop = Loop()
     for client in 0, 1:
@@ -221,6 +230,7 @@ def test_the_absences_of_the_fleet_count_for_ten_rounds():
     assert len(absences.by_round) == 11
 
 
+@pytest.mark.ci
 def test_the_absences_of_the_fleet_survive_a_resume(tmp_path):
     first = Loop(checkpoint=tmp_path / "run")
     for client in range(3):
@@ -232,6 +242,7 @@ def test_the_absences_of_the_fleet_survive_a_resume(tmp_path):
     assert first.exchange(22) == TIGHT
 
 
+@pytest.mark.ci
 def test_the_legacy_api_counts_absences():
     class Late(legacy.FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):

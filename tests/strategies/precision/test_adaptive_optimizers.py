@@ -9,8 +9,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import NUM_NODES, app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 START, CHANGE = np.random.default_rng(0).normal(size=(2, 200, 150)).astype("f4")
 
 
@@ -25,6 +23,7 @@ def measure_last_round(ledger):
 
 
 @pytest.mark.parametrize("optimizer", [FedAdam, FedAdagrad, FedYogi])
+@pytest.mark.quick_cases("FedAdam")
 def test_only_the_default_downlink_follows_large_server_steps(optimizer):
     def measure_downlink(spec):
         inner = optimizer(fraction_evaluate=0.0, eta=0.03, tau=1e-9)
@@ -35,6 +34,7 @@ def test_only_the_default_downlink_follows_large_server_steps(optimizer):
     assert measure_downlink("auto") < 0.1 < measure_downlink(MOMENTUM_DOWNLINK)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("dtype", "expected"), [("f4", 0.05), ("f8", 0.1)])
 def test_a_ratio_refers_to_the_initial_dtypes_also_after_a_resume(
     dtype, expected, tmp_path

@@ -126,7 +126,7 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.quick_cases("rules", "no feedback")
+@pytest.mark.quick_cases("rules", "no feedback", "switched on")
 def test_only_the_usual_auto_has_the_floor(name):
     settings, expected = SETTINGS[name]
     assert find_ratios(**settings) == expected

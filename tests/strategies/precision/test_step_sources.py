@@ -13,8 +13,6 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.support.downlink_runs import broadcast_in, downlink_of
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
-pytestmark = pytest.mark.ci
-
 START, CHANGE, NOISE = np.random.default_rng(0).normal(size=(3, 80, 60)).astype("f4")
 
 
@@ -26,6 +24,7 @@ class Scripted(FedAvg):
 
 
 @pytest.mark.parametrize("is_private", [False, True])
+@pytest.mark.quick_cases("True")
 def test_with_differential_privacy_no_message_depends_on_single_updates(is_private):
     def observe(update):
         inner = Scripted(fraction_evaluate=0.0)
@@ -61,6 +60,7 @@ def test_frozen_arrays_do_not_count_toward_the_size_of_an_update():
     assert sizes == pytest.approx([0.01] * 4, rel=0.03)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("second", "spec", "expected"),
     [(0 * START, "auto", True), (CHANGE, "auto", False), (0 * START, "f16()", False)],

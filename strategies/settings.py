@@ -243,7 +243,10 @@ class Settings(_UsedAsGiven):
             strategy, self.feedback, linear=self.linear, per_node=per_node
         )
         if self.moments is not None:
-            averages = traits.is_linear(strategy) if wraps_grid else self.linear
+            if wraps_grid:
+                averages = traits.is_linear(strategy)
+            else:  # client-side clipping overrides linear=True, which still declares it
+                averages = self.linear or bool(self.arguments.linear)
             traits.check_moments(strategy, linear=averages)
 
     @property
@@ -318,7 +321,9 @@ def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
         finer = preset.with_specs(preset.uplink, defaults.DEFAULT_DOWNLINK)
         secure_downlink, _ = parse_downlink(given.downlink, uplink, finer)
 
-    linear, memory = _select_aggregation(given, strategy)
+    linear, memory = _select_aggregation(
+        given, strategy, feedback, is_clipped=is_clipped
+    )
     folder = given.memory_dir
     if feedback.has_share or folder is not None:
         folder = choose_state_folder(memory, folder, given.checkpoint)
@@ -348,15 +353,22 @@ def derive_settings(given: Arguments, strategy: Strategy | None) -> Settings:
 
 
 def _select_aggregation(
-    given: Arguments, strategy: Strategy | None
+    given: Arguments, strategy: Strategy | None, feedback: Feedback, *, is_clipped: bool
 ) -> tuple[bool, MemoryMode]:
-    """Return the values of ``linear`` and ``memory`` for whoever gets the replies."""
+    """Return the values of ``linear`` and ``memory`` for whoever gets the replies.
+
+    Client-side clipping overrides ``linear=True``: its wrapper must count the replies,
+    and add noise to the BatchNorm statistics that the mean would pass around it. If the
+    server has only the sum of the updates, ``linear=True`` stays, and the run warns
+    that its error feedback voids the guarantee.
+    """
     linear, memory = given.linear, given.memory
     if strategy is None or given.wraps_grid:  # a loop of the app gets each reply
         return False, memory
     if traits.is_legacy(strategy):
         return False, "per-node"
-    if linear is None:
+    has_only_sum = feedback.has_share and memory == "sum"
+    if linear is None or (linear and is_clipped and not has_only_sum):
         linear = traits.is_linear(strategy)
     if traits.overrides_start(strategy):  # its loop runs over a CompressedGrid
         return linear, "per-node"

@@ -21,10 +21,12 @@ from flwr.app import (
 
 import fl_lowrank
 from fl_lowrank.errors import CompressionError, WireError
+from fl_lowrank.flower.chunks import cut_into_chunks
 from fl_lowrank.flower.internals import (
     NUMPY,
     ClientAppCallable,
     ErrorCode,
+    is_deployed,
     is_secure_aggregation,
     log,
     running_mods,
@@ -84,6 +86,15 @@ class RequestMod(ABC):
         self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
         """Answer a message; a coalesced message gets a coalesced reply."""
+        reply = self._answer(message, context, call_next)
+        if is_deployed():
+            (reply,) = cut_into_chunks([reply])
+        return reply
+
+    def _answer(
+        self, message: Message, context: Context, call_next: ClientAppCallable
+    ) -> Message:
+        """Handle a message; only one that may hold a request imports PyTorch."""
 
         def call_app(message: Message, context: Context) -> Message:
             with hide_own_records(context):

@@ -144,10 +144,12 @@ class PairedGrid(LoopbackGrid):
     ) -> tuple[int, int]:
         """Return the bytes of a message, and those that a deployment would add."""
         content = message.content if message.has_content() else None
-        coalesced = self._recorder.is_compressed
+        is_compressed = self._recorder.is_compressed
         with self._recorder.charge("app"):  # measuring is no cost of compression
             size = num_serialized - _count_duplicates(message)
-            network = estimate_socket_bytes(content, direction, coalesced=coalesced)
+            network = estimate_socket_bytes(
+                content, direction, coalesced=is_compressed, is_plain=not is_compressed
+            )
         return size, sum(network) - size
 
 

@@ -34,6 +34,7 @@ from .inner import traits
 from .inner.held import OutermostWrapper, unwrap_strategies
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose, rebuild_metrics
+from .nodes.chunking import with_small_chunks
 from .nodes.coalescing import with_coalescing
 from .nodes.message_ids import with_message_ids
 from .nodes.nonblocking_grid import with_nonblocking_pull
@@ -205,7 +206,10 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
     linear : bool, optional
         Whether ``inner`` uses only the weighted mean of the replies, and can be given
         that mean instead. By default this is true for the Flower strategies that do,
-        and false for custom aggregations. In the legacy API the strategy always
+        and false for custom aggregations. An app that adds its own noise must omit
+        ``linear=True``, since the exact mean would replace its noisy BatchNorm
+        statistics. Flower's wrappers for client-side clipping receive individual
+        replies despite ``linear=True``. In the legacy API the strategy always
         receives individual results, and this setting only decides whether a result is
         rejected if its shapes differ from those of most results.
     seed : int, optional
@@ -496,7 +500,7 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         self._patience = Patience()
 
         # Connect to the clients.
-        grid = with_message_ids(with_nonblocking_pull(grid))
+        grid = with_small_chunks(with_message_ids(with_nonblocking_pull(grid)))
         if run.compresses:
             # Subclasses need the model's lossless arrays to read replies.
             fitted = run.state.uplink

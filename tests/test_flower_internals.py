@@ -63,6 +63,7 @@ LEGACY = (
     "tests/strategies/test_unit_testing.py",
     "tests/strategies/nodes/test_message_ids.py",
     "tests/scenarios/apps/test_published_networks.py",
+    "tests/scenarios/settings/test_small_objects.py",
     "tests/support/list_apps.py",
     "examples/numpy-client/",
     "examples/secure-aggregation/",

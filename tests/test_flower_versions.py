@@ -19,6 +19,8 @@ from tests.other_flower import ROOT, Which, oldest_version, python_with
 FLOWER_TESTS = (
     "tests/test_flower_internals.py",
     "tests/clients/test_compression.py",
+    "tests/fl_lowrank/flower/test_chunks.py",
+    "tests/scenarios/settings/test_small_objects.py",
     "tests/legacy/test_secure_aggregation.py",
     "tests/strategies/nodes",
     "tests/strategies/running/test_loop.py",

@@ -19,10 +19,17 @@ from typing import Any
 from flwr.app import Error, Message, Metadata
 from flwr.serverapp import Grid
 
+from .chunks import CHUNK_VARIABLE, MIN_CHUNK_BYTES
 from .compatibility import warn_missing
 from .internals import SUPERLINK_NODE_ID, SYSTEM_MESSAGE_TYPE, ErrorCode, make_message
 
 _BLOCKS = "A slow upload delays the replies of other clients, as it does in Flower"
+_ABORTED = (
+    "The node did not complete the upload of its reply. If the node is still running, "
+    "its link is probably too slow for Flower's chunks; start its SuperNode with the "
+    f"environment variable {CHUNK_VARIABLE}={MIN_CHUNK_BYTES}, or a smaller size "
+    "below 0.25 Mbit/s."
+)
 
 
 class _UploadIncomplete(Exception):
@@ -121,8 +128,7 @@ class UploadingReply(_Interceptor):
             ttl=0.0,
             message_type=SYSTEM_MESSAGE_TYPE,
         )
-        reason = "The node did not complete the upload of its reply."
-        error = Error(ErrorCode.MESSAGE_UNAVAILABLE, reason)
+        error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _ABORTED)
         return make_message(metadata=metadata, error=error)
 
     def PullMessages(self, request: Any) -> Any:

@@ -9,11 +9,15 @@ only once:
 
 ============================  ========================================================
 config and metrics            values in the ConfigRecord, keyed by their record's index
-arrays of up to 64 KiB        packed into one value of that ConfigRecord
-arrays of up to 4 MiB         packed into a separate ConfigRecord
-more, up to 4 MiB per array   packed into one Array, which Flower splits into chunks
+arrays of up to 64 KiB        packed into one value of that ConfigRecord, while it
+                              has room
+arrays of up to 256 KiB       packed into a separate ConfigRecord
+more, up to 4 MiB per array   packed into one Array, which is sent in chunks
 larger arrays                 unchanged: copying costs more than their requests do
 ============================  ========================================================
+
+Flower never splits a ConfigRecord, so its packed arrays take at most as many bytes as
+the smallest chunk of `fl_lowrank.flower.chunks`.
 
 Equal arrays in a record, such as tied weights, are packed once if the receiver supports
 it. Flower also sends them only once.
@@ -35,6 +39,12 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from ..codecs.numbers import write_varint
 from ..errors import WireError
 from ..wire.framing import Reader, open_sealed, seal
+from .chunks import (
+    MAX_CHUNK_BYTES,
+    MIN_CHUNK_BYTES,
+    compute_chunk_size,
+    find_fixed_chunk_size,
+)
 from .internals import NUMPY
 
 #: Name of the ConfigRecord that marks a coalesced message, and of the index inside it.
@@ -42,7 +52,7 @@ KEY = "fl-lowrank/coalesced"
 #: Packed arrays up to this size go into each client's own record, even if they are
 #: shared: saving one request per client outweighs the repeated upload.
 SMALL = 1 << 16
-#: Above this size they go into an Array, whose chunks Flower sends in parallel.
+#: Arrays above this mean size are not packed, and no ConfigRecord takes more bytes.
 LARGE = 1 << 22
 
 #: Maximum length of a JSON list, which can take 30 times as much memory once parsed.
@@ -54,17 +64,46 @@ NPY_HEADER_BYTES = 128
 _CONFIG, _METRICS, _ARRAYS, _PACKED = "c", "m", "a", "p"
 
 # Sizes of Flower's objects in bytes, as measured with Flower 1.41.
-_CHUNK = 5 << 20  # maximum size of an array's chunk
 _LINK = 137  # an object's name and ID in its parent
 _ENTRY = 8  # overhead of one entry in a record
 _PACKED_HEAD = 3  # an array's name and ``.npy`` header after packing
 
 Record: TypeAlias = ArrayRecord | ConfigRecord | MetricRecord
-#: Where a coalesced message stores an ArrayRecord.
-Place: TypeAlias = Literal["own config", "config", "array", "unpacked"]
-#: Packed ArrayRecords by the ``id`` of the originals. The originals are kept alive, so
-#: that no other object reuses their ``id``.
-Shared: TypeAlias = dict[int, tuple[ArrayRecord, Record | bytes]]
+
+
+class _Packed(NamedTuple):
+    """An ArrayRecord's packed bytes, and the record that sends them separately.
+
+    The original is kept alive, so that no other object reuses its ``id``. It is its
+    own separate record if it is not packed.
+    """
+
+    original: ArrayRecord
+    data: bytes | None
+    separate_record: Record
+
+
+#: Packed ArrayRecords by the ``id`` of the originals.
+Shared: TypeAlias = dict[int, _Packed]
+
+
+class _Placer:
+    """Chooses the places of one message's packed arrays, in their order."""
+
+    def __init__(self) -> None:
+        self._limit = min(find_fixed_chunk_size() or MIN_CHUNK_BYTES, LARGE)
+        self._room = self._limit  # in the message's own ConfigRecord
+
+    def fits_config(self, size: int) -> bool:
+        """Return whether a separate ConfigRecord may hold this many bytes."""
+        return size <= self._limit
+
+    def take_room(self, size: int) -> bool:
+        """Reserve room in the message's own ConfigRecord; return whether it has any."""
+        if size > min(SMALL, self._room):
+            return False
+        self._room -= size
+        return True
 
 
 def coalesce(
@@ -84,19 +123,20 @@ def coalesce(
     """
     shared = {} if shared is None else shared
     records, own, singles = [], dict[str, Any](), dict[str, Record]()
+    placer = _Placer()
     for i, (name, record) in enumerate(content.items()):
         if not isinstance(record, ArrayRecord):
             kind = _METRICS if isinstance(record, MetricRecord) else _CONFIG
             own |= {f"{i}:{key}": value for key, value in record.items()}
         else:
             if id(record) not in shared:
-                shared[id(record)] = record, _fewest_objects(record, tied=tied)
-            _, form = shared[id(record)]
-            kind = _ARRAYS if form is record else _PACKED
-            if isinstance(form, bytes):
-                own[f"{i}:"] = form
+                shared[id(record)] = _pack_if_useful(record, placer, tied=tied)
+            _, data, separate_record = shared[id(record)]
+            kind = _ARRAYS if data is None else _PACKED
+            if data is not None and placer.take_room(len(data)):
+                own[f"{i}:"] = data
             else:
-                singles[str(i)] = form
+                singles[str(i)] = separate_record
         records.append([name, kind])
     text = _dump_rows(records)
     if text is None:
@@ -247,27 +287,20 @@ def unpack(data: object) -> ArrayRecord:
         raise _invalid_message(error) from error
 
 
-def array_placement(record: ArrayRecord) -> Place:
-    """Return where a coalesced message stores the arrays; see the module's table."""
-    size = sum(len(array.data) for array in record.values())
-    if size > LARGE * max(len(record), 1):
-        return "unpacked"
-    if size > LARGE:
-        return "array"
-    return "config" if size > SMALL else "own config"
+def _has_large_arrays(record: ArrayRecord) -> bool:
+    """Return whether copying a record's arrays costs more than their requests do."""
+    return sum(len(x.data) for x in record.values()) > LARGE * max(len(record), 1)
 
 
-def _fewest_objects(record: ArrayRecord, *, tied: bool) -> Record | bytes:
-    """Pack an ArrayRecord, unless it takes fewer objects unpacked."""
-    place = array_placement(record)
-    data = None if place == "unpacked" else pack(record, tied=tied)
+def _pack_if_useful(record: ArrayRecord, placer: _Placer, *, tied: bool) -> _Packed:
+    """Pack an ArrayRecord, unless its arrays are large or too many."""
+    data = None if _has_large_arrays(record) else pack(record, tied=tied)
     if data is None:
-        return record
-    if place == "own config":
-        return data
-    if place == "config":
-        return ConfigRecord({"": data})
-    return ArrayRecord({"": Array("uint8", (len(data),), KEY, data)})
+        return _Packed(record, None, record)
+    if placer.fits_config(len(data)):
+        return _Packed(record, data, ConfigRecord({"": data}))
+    array = Array("uint8", (len(data),), KEY, data)
+    return _Packed(record, data, ArrayRecord({"": array}))
 
 
 def _dump_rows(rows: list[list[Any]]) -> str | None:
@@ -321,6 +354,7 @@ def estimate_socket_bytes(
     direction: Literal["up", "down"],
     *,
     coalesced: bool = False,
+    is_plain: bool = False,
 ) -> SocketBytes:
     """Estimate the bytes that a message causes on a deployed client's socket.
 
@@ -332,10 +366,12 @@ def estimate_socket_bytes(
         ``down`` to the client, or ``up`` from the client.
     coalesced : bool
         Whether the message is sent coalesced.
+    is_plain : bool
+        Whether plain Flower sends the message, in its chunks of 5 MiB.
     """
     sizes = [150]
     if content is not None:
-        sizes += _object_sizes(content, coalesced=coalesced)
+        sizes += _list_object_sizes(content, coalesced=coalesced, is_plain=is_plain)
     return _add_requests(sizes, direction)
 
 
@@ -347,7 +383,7 @@ def estimate_plain_overhead(
     for name, size in array_sizes.items():
         sizes[1] += _LINK + len(name)
         if size:  # equal arrays are sent once
-            sizes += _array_object_sizes(NPY_HEADER_BYTES + size)
+            sizes += _array_object_sizes(NPY_HEADER_BYTES + size, MAX_CHUNK_BYTES)
     return sum(_add_requests(sizes, direction)) - sum(array_sizes.values())
 
 
@@ -359,52 +395,70 @@ def _add_requests(sizes: list[int], direction: Literal["up", "down"]) -> SocketB
     return SocketBytes(1068 + 1043 * num_objects + total, 240 + 196 * num_objects)
 
 
-def _object_sizes(content: RecordDict, *, coalesced: bool) -> Iterator[int]:
-    """Yield the size of each object that Flower creates for a message's content.
+def _list_object_sizes(
+    content: RecordDict, *, coalesced: bool, is_plain: bool
+) -> list[int]:
+    """Return the size of each object that Flower creates for a message's content.
 
     ``content`` is always the content before coalescing.
     """
+    objects, arrays = list[int](), list[int]()
     own, singles = 25, list[str]()  # size of its ConfigRecord, names of other objects
+    placer = _Placer()
     for i, (name, record) in enumerate(content.items()):
-        place: Place
-        if isinstance(record, ArrayRecord):
-            place = array_placement(record) if coalesced else "unpacked"
-            every = unique_array_data(record)
-            heads = sum(array.stype == NUMPY for array in record.values())
-            size = 105 + sum(map(len, every))
-            size -= heads * (NPY_HEADER_BYTES - _PACKED_HEAD)
-        else:
-            place = "own config" if coalesced else "config"
-            lists = (x if isinstance(x, list) else [x] for x in record.values())
-            values = chain.from_iterable(lists)
-            size = sum(len(x) if isinstance(x, str | bytes) else 8 for x in values)
-            size += sum(len(key) + _ENTRY for key in record)
         own += len(name) + 10  # in the list of records
-        if place == "own config":
-            own += size
-            continue
+        if not isinstance(record, ArrayRecord):
+            size = _estimate_values(record)
+            if coalesced:
+                own += size
+                continue
+            objects.append(25 + size)
+        elif not coalesced or _has_large_arrays(record):
+            objects.append(_parent_size(*record))
+            arrays += map(len, unique_array_data(record))
+        else:
+            size = _estimate_packed(record)
+            if placer.take_room(size):
+                own += size
+                continue
+            if placer.fits_config(size):
+                objects.append(25 + size)
+            else:
+                objects.append(_parent_size(""))
+                arrays.append(size)
         singles.append(str(i) if coalesced else name)
-        if place == "config":
-            yield 25 + size
-        elif place == "array":
-            yield _parent_size("")
-            yield from _array_object_sizes(size)
-        elif isinstance(record, ArrayRecord):
-            yield _parent_size(*record)
-            for data in every:
-                yield from _array_object_sizes(len(data))
     if coalesced:
-        yield own + len(KEY)
+        objects.append(own + len(KEY))
         singles.append(KEY)
-    yield _parent_size(*singles)
+    chunk_size = MAX_CHUNK_BYTES
+    if not is_plain:
+        chunk_size = find_fixed_chunk_size() or compute_chunk_size(sum(arrays))
+    for size in arrays:
+        objects += _array_object_sizes(size, chunk_size)
+    return [*objects, _parent_size(*singles)]
 
 
-def _array_object_sizes(size: int) -> Iterator[int]:
+def _estimate_values(record: ConfigRecord | MetricRecord) -> int:
+    """Return the bytes of a record's keys and values."""
+    lists = (x if isinstance(x, list) else [x] for x in record.values())
+    values = chain.from_iterable(lists)
+    size = sum(len(x) if isinstance(x, str | bytes) else 8 for x in values)
+    return size + sum(len(key) + _ENTRY for key in record)
+
+
+def _estimate_packed(record: ArrayRecord) -> int:
+    """Return the bytes that `pack` writes, without packing."""
+    num_heads = sum(array.stype == NUMPY for array in record.values())
+    size = 105 + sum(map(len, unique_array_data(record)))
+    return size - num_heads * (NPY_HEADER_BYTES - _PACKED_HEAD)
+
+
+def _array_object_sizes(size: int, chunk_size: int) -> Iterator[int]:
     """Yield the sizes of an array's objects: the Array, then its chunks."""
-    pieces = -(-size // _CHUNK)
+    pieces = -(-size // chunk_size)
     yield 100 + 68 * pieces
     for i in range(pieces):
-        yield 20 + min(size - i * _CHUNK, _CHUNK)
+        yield 20 + min(size - i * chunk_size, chunk_size)
 
 
 def _parent_size(*names: str) -> int:

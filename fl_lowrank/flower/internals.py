@@ -12,19 +12,21 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from copy import copy
 from functools import cache
 from importlib.metadata import distributions
 from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from flwr.app import Context, Message, RecordDict
+from flwr.app import Array, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from ..errors import log
 from .compatibility import PrivateName, is_older_than, missing_error, warn_missing
 
 if TYPE_CHECKING:
+    from flwr.app.message.arraychunk import ArrayChunk
     from flwr.app.message.message import make_message
     from flwr.common.serde import message_from_proto, message_to_proto
     from flwr.proto.message_pb2 import Message as ProtoMessage
@@ -38,6 +40,7 @@ __all__ = [
     "NUMPY",
     "SUPERLINK_NODE_ID",
     "SYSTEM_MESSAGE_TYPE",
+    "ArrayChunk",
     "ClientAppCallable",
     "ErrorCode",
     "InconsistentMessageReplies",
@@ -48,6 +51,8 @@ __all__ = [
     "TaskIdentity",
     "activation_times",
     "calling_frames",
+    "can_set_chunks",
+    "copy_with_chunks",
     "is_deployed",
     "is_http_grid_method",
     "is_secure_aggregation",
@@ -57,6 +62,7 @@ __all__ = [
     "message_from_proto",
     "message_to_proto",
     "owner_of",
+    "read_largest_chunk",
     "retry_invoker",
     "running_context",
     "running_mods",
@@ -68,9 +74,22 @@ class _NeverRaised(Exception):
     """Replaces an exception class that Flower no longer has."""
 
 
+class _NoChunk:
+    """Replaces the class of chunks if Flower no longer has it."""
+
+
 _NO_TESTING = "fl_lowrank.tools.testing and the loopback engine cannot run"
+_LARGE_CHUNKS = (
+    "Messages keep Flower's chunks of 5 MiB, so with TLS a large message needs a link "
+    "of about 3 Mbit/s"
+)
+#: The attribute in which an Array caches its chunks, as pairs of object ID and chunk.
+_CHUNK_CACHE = "_chunks"
 
 PRIVATE_NAMES = {
+    "ArrayChunk": PrivateName(
+        "flwr.app.message.arraychunk", "ArrayChunk", _LARGE_CHUNKS, fallback=_NoChunk
+    ),
     "make_message": PrivateName(
         "flwr.app.message.message",
         "make_message",
@@ -169,6 +188,51 @@ def set_metadata(message: Message, **fields: object) -> None:
             effect = "Hand-written grids and fl_lowrank.tools.testing cannot run"
             raise missing_error(f"Metadata._{name}", effect)
         stored[f"_{name}"] = value
+
+
+class _Chunks(list[tuple[str, Any]]):
+    """The chunks of some bytes, in the form of an Array's cache."""
+
+    def __init__(self, data: bytes, size: int) -> None:
+        self.data, self.size = data, size
+        create_chunk, view = PRIVATE_NAMES["ArrayChunk"].load(), memoryview(data)
+        chunks = (create_chunk(view[i : i + size]) for i in range(0, len(data), size))
+        super().__init__((chunk.object_id, chunk) for chunk in chunks)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let an outer mod copy or pickle a reply, which a memoryview would prevent."""
+        return _Chunks, (self.data, self.size)
+
+
+def copy_with_chunks(array: Array, size: int) -> Array:
+    """Return an Array on the same bytes, which Flower sends in chunks of ``size``.
+
+    Call this only if `can_set_chunks`.
+    """
+    other = copy(array)
+    other.data = array.data  # which resets the object ID
+    vars(other)[_CHUNK_CACHE] = _Chunks(array.data, size)
+    return other
+
+
+def read_largest_chunk(array: Array) -> int:
+    """Return the chunk size of an array from `copy_with_chunks`, or else its size."""
+    chunks = vars(array).get(_CHUNK_CACHE)
+    return chunks.size if isinstance(chunks, _Chunks) else len(array.data)
+
+
+def can_set_chunks() -> bool:
+    """Return whether Flower sends the chunks of `copy_with_chunks`; if not, warn."""
+    if PRIVATE_NAMES["ArrayChunk"].load() is _NoChunk:
+        return False
+    try:
+        probe = copy_with_chunks(Array("uint8", (2,), NUMPY, b"ab"), 1)
+        if [bytes(vars(x)["data"]) for x in probe.children.values()] == [b"a", b"b"]:
+            return True
+    except (AttributeError, KeyError, TypeError, ValueError):
+        pass  # the cache or the chunks have another form
+    warn_missing(f"Array.{_CHUNK_CACHE}", _LARGE_CHUNKS)
+    return False
 
 
 def simulated_node_ids(grid: object) -> list[int]:

@@ -54,6 +54,7 @@ from ..aggregation.patience import Patience
 from ..checkpoint.decentralised import resume_relay, save_relay
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
+from ..nodes.chunking import with_small_chunks
 from ..nodes.coalescing import with_coalescing
 from ..nodes.message_ids import with_message_ids
 from ..nodes.waiting import unwrap_grid
@@ -303,7 +304,7 @@ class Decentralised(Clocked):
 
         self.summary()
         save()  # so that no request ID is reused after a restart
-        grid = with_message_ids(grid)
+        grid = with_small_chunks(with_message_ids(grid))
         if resumed is None:  # a resumed run continues with the nodes that are connected
             exchange.wait_for_all(grid)
         plan = RunArguments(

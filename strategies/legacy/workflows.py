@@ -12,8 +12,10 @@ from typing import Any, NamedTuple
 from flwr.app import ConfigRecord, Error, Message, RecordDict
 from flwr.compat.common import recorddict_compat as records
 
+from fl_lowrank.flower.chunks import cut_into_chunks
 from fl_lowrank.flower.internals import (
     ErrorCode,
+    is_deployed,
     is_secure_aggregation,
     log,
     make_message,
@@ -129,9 +131,13 @@ def _exchange(
     method: Any, messages: list[Message], timeout: float | None
 ) -> list[Message]:
     """Call a Grid's ``send_and_receive``, and add the IDs that the Grid omits."""
-    replies = list(method(messages, timeout=timeout))
+    replies = list(method(_cut_if_deployed(messages), timeout=timeout))
     pair_by_node(messages, replies)
     return replies
+
+
+def _cut_if_deployed(messages: list[Message]) -> list[Message]:
+    return cut_into_chunks(messages) if is_deployed() else messages
 
 
 def _parse_reply(transport: Transport, reply: Message) -> _Arrival:
@@ -202,7 +208,11 @@ def _on_push(
     ]
     if not transport.is_sending:
         _receive(transport, [], awaited=expired)
-    return _send(transport, method, list(messages), None, waits=False)[0]
+
+    def push(compressed: list[Message]) -> Any:
+        return method(_cut_if_deployed(compressed))
+
+    return _send(transport, push, list(messages), None, waits=False)[0]
 
 
 def _on_pull(transport: Transport, method: Any, *args: Any, **kwargs: Any) -> Any:

@@ -299,8 +299,9 @@ class ForwardingGrid(Grid):
        `CompressedGrid` takes their place.
     2. `ResendingGrid`, which sends a refused request again.
     3. `CoalescingGrid`, which saves HTTP requests in a deployment.
-    4. `MessageIdGrid`, if the Grid is not Flower's, and may assign no message IDs.
-    5. `NonBlockingGrid`, if the Grid's ``pull_messages`` waits for slow uploads.
+    4. `ChunkingGrid`, which keeps each of those requests small.
+    5. `MessageIdGrid`, if the Grid is not Flower's, and may assign no message IDs.
+    6. `NonBlockingGrid`, if the Grid's ``pull_messages`` waits for slow uploads.
     """
 
     def __init__(self, grid: Grid) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import pytest
+from flwr.app import RecordDict
 
 from tests.releases import changing_client
 from tests.releases.app import APIS, Deliver, Model, Outcome
@@ -100,6 +101,11 @@ class _Release(Peer, logging.Handler):
         uplink = Compressed(inner, preset="compact").uplink
         return pickle.dumps(Compressed(inner, uplink, **settings))
 
+    def separate(self, content: RecordDict) -> RecordDict:
+        from fl_lowrank.flower.coalescing import separate
+
+        return separate(content)
+
     def set_variable(self, name: str, value: str) -> None:
         os.environ[name] = value
 
@@ -142,6 +148,10 @@ class OldPeer(Peer):
     def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
         """Call `changing_client.answer` with the release's code."""
         return self._pipe.call("answer", *arguments)
+
+    def separate(self, content: RecordDict) -> RecordDict:
+        """Restore a coalesced message's records, as the release's two ends do."""
+        return self._pipe.call("separate", content)
 
     def set_variable(self, name: str, value: str) -> None:
         """Set an environment variable in the release's process."""

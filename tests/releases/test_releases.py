@@ -15,9 +15,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from flwr.app import ArrayRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank.flower.chunks import cut_into_chunks
+from fl_lowrank.flower.coalescing import coalesce
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
+from fl_lowrank.tools.testing.transport import become_server
 from tests.releases.app import (
     NUM_CLIENTS,
     SMALL_VARIABLE,
@@ -35,6 +39,7 @@ from tests.releases.peers import (
     train,
 )
 from tests.support import legacy_runs, small_runs
+from tests.support.flower_objects import transmit
 
 pytestmark = pytest.mark.ci
 
@@ -64,6 +69,8 @@ RELEASES = {
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
+#: The releases that are sent coalesced messages.
+WITH_COALESCING = list(RELEASES)[list(RELEASES).index("896ba17") :]
 NUM_ROUNDS = 4
 OTHER_VERSION = " runs fl-lowrank "
 TOPK = "topk(fraction=0.1)"
@@ -310,3 +317,15 @@ def test_every_module_of_a_release_can_be_imported(commit: str) -> None:
     for name in modules:
         if not name.endswith(".__main__"):  # an import could run the command
             import_module(name)
+
+
+@pytest.mark.parametrize("old", [*map(mark_case, WITH_COALESCING)], indirect=True)
+def test_a_release_reads_a_deployed_message_in_small_objects(old: OldPeer) -> None:
+    """The records take every place of a coalesced message, and overflow its config."""
+    rng = np.random.default_rng(0)
+    sizes = [*[60_000] * 6, 200_000, 300_000, 1_000_000, 4_200_000]
+    records = [ArrayRecord([rng.integers(0, 256, n, np.uint8)]) for n in sizes]
+    content = RecordDict({f"r{i}": record for i, record in enumerate(records)})
+    become_server(1)
+    (sent,) = cut_into_chunks([Message(coalesce(content), 7, "train")])
+    assert old.separate(transmit(sent.content)) == content

@@ -28,6 +28,7 @@ from fl_lowrank.flower.coalescing import (
     separate,
 )
 from fl_lowrank.wire.framing import seal
+from tests.support.flower_objects import list_object_sizes, transmit
 from tests.support.work import count_lines
 
 GOLDEN = Path(__file__).with_name("coalesced.json")
@@ -79,17 +80,6 @@ def rebuild(description: list[Any]) -> RecordDict:
 
 def _unquoted(text: str) -> str:
     return text[1:-1]
-
-
-def transmit(obj: Any) -> Any:
-    """Serialize and deserialize each object separately, as Flower does."""
-    children = {key: transmit(child) for key, child in (obj.children or {}).items()}
-    return type(obj).inflate(obj.deflate(), children)
-
-
-def num_objects(obj: Any) -> int:
-    """Count the objects, each of which costs Flower one HTTP request."""
-    return 1 + sum(map(num_objects, (obj.children or {}).values()))
 
 
 def array(*shape: int, dtype: str = "float32", seed: int = 0) -> Array:
@@ -164,8 +154,9 @@ def test_separate_inverts_coalesce(content: RecordDict) -> None:
         pytest.param((), 1, 2, id="0-d"),
         ((100,), 122, 2),
         pytest.param((100,), 200, 3, id="many vectors"),
-        ((2000,), 122, 3),
-        ((20_000,), 60, 5),  # 4.8 MB: an ArrayRecord, an Array and one chunk
+        ((500,), 122, 3),
+        ((2000,), 122, 5),  # 1 MB: an ArrayRecord, an Array and one chunk of Flower
+        ((20_000,), 60, 5),
         ((400_000,), 4, 6),
         ((1_100_000,), 3, 9),  # 4.4 MB per array: not packed
     ],
@@ -176,7 +167,7 @@ def test_a_message_has_few_objects(
 ) -> None:
     content = message(num_arrays, *shape)
     sent = coalesce(content)
-    assert num_objects(sent) == objects
+    assert len(list_object_sizes(sent)) == objects
     assert describe(separate(transmit(sent))) == describe(content)
 
 

@@ -262,7 +262,7 @@ def summarize_default(results: Mapping[str, Results]) -> str:
     """Return the README's table of the default on two well-known tasks."""
     rows = []
     for title, name, task, sizes in (
-        ("`niid-bench`", "whole-runs", "niid-bench", "bytes"),
+        ("Fashion-MNIST", "whole-runs", "niid-bench", "bytes"),
         ("CIFAR-10", "comparison", "cifar10", "megabytes"),
     ):
         runs, scores = results[name], SCORES[name]
@@ -270,7 +270,7 @@ def summarize_default(results: Mapping[str, Results]) -> str:
         rows.append(
             [
                 _link(title, scores.section),
-                _format_range(runs.list_values("seed", own), "d"),
+                len(runs.list_values("seed", own)),
                 *(f"{runs.average(scores.figure, **x):.1f}%" for x in (plain, own)),
                 f"{runs.divide([sizes], plain, own):.0f}{TIMES}",
             ]

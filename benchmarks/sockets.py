@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import shutil
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
@@ -25,31 +24,13 @@ from rich.table import Table
 
 from benchmarks.tools.process_monitor import ProcessMonitor, find_processes
 from tests.deployment.counting_proxy import HttpRequest, Link
-from tests.deployment.federation import REPOSITORY, Federation
+from tests.deployment.federation import Federation, bundle_app
 
-PACKAGES = ("clients", "fl_lowrank", "strategies")
 #: The SuperLink endpoints that a SuperNode calls to fetch a message and to reply.
 _MESSAGE_ENDPOINTS = {
     *("pull-object", "confirm-message-received", "push-messages", "push-object")
 }
-_APP = """
-[project]
-name = "sockets"
-version = "1.0.0"
-
-[tool.flwr.app]
-publisher = "fl-lowrank"
-fab-include = ["**/*.py"]
-
-[tool.flwr.app.components]
-serverapp = "sockets_app:server"
-clientapp = "sockets_app:client"
-
-[tool.flwr.app.config]
-cases = ""
-out = ""
-checkpoint = ""
-"""
+_APP = Path(__file__).parent / "apps" / "sockets_app.py"
 
 
 @dataclass(frozen=True)
@@ -138,7 +119,8 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
         programs = "flower-superlink", "flower-supernode"
         processes = find_processes(federation.link.mark, *programs)
         with ProcessMonitor(processes) as monitor:
-            federation.start_run(_make_app(folder / "app"), {"cases": str(asked)})
+            config = {"cases": str(asked)}
+            federation.start_run(bundle_app(folder / "app", _APP, config), config)
             status = federation.wait_for_end()
     if status != "finished:completed":
         raise RuntimeError(federation.read_log())
@@ -152,15 +134,6 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
         seconds = monitor.count_cpu_seconds(begin, end)
         found.append(_totals(last, seconds, case["ledger"]))
     return found
-
-
-def _make_app(folder: Path) -> Path:
-    for name in PACKAGES:
-        ignored = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
-    shutil.copy(Path(__file__).parent / "apps" / "sockets_app.py", folder)
-    (folder / "pyproject.toml").write_text(_APP, "utf-8")
-    return folder
 
 
 def _exchanges(requests: Sequence[HttpRequest]) -> list[list[HttpRequest]]:

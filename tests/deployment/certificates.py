@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 from pathlib import Path
+from typing import Any
 
 _PAGE = Path(__file__).parents[2] / "docs" / "guide" / "deployment.md"
 
@@ -16,6 +17,22 @@ def make_certificates(home: Path) -> Path:
     (commands,) = (block for block in blocks if "openssl" in block)
     _run(home, "sh", "-ec", commands)
     return home / "fl" / "ca"
+
+
+def create_tls_options(home: Path, *link_options: str) -> dict[str, Any]:
+    """Return the arguments of a `Federation` with TLS, and more SuperLink options."""
+    folder = make_certificates(home)
+    ca = folder / "ca.crt"
+    return {
+        "link_options": (
+            *("--ssl-ca-certfile", str(ca)),
+            *("--ssl-certfile", str(folder / "server.pem")),
+            *("--ssl-keyfile", str(folder / "server.key")),
+            *link_options,
+        ),
+        "trust": f'root-certificates = "{ca}"',
+        "node_options": lambda _: ("--root-certificates", str(ca)),
+    }
 
 
 def make_key(path: Path) -> Path:

@@ -25,6 +25,21 @@ class Link:
 
 
 LOOPBACK = Link()
+#: Seconds of data that wait before a limited link. Further data stay with the sender.
+_QUEUE_SECONDS = 0.1
+
+
+def _create_socket(mbit: float) -> socket.socket:
+    """Return a socket whose peer, if limited to ``mbit``, has a real link's buffers.
+
+    With the loopback's large segments, the peer's send buffer would take megabytes at
+    once, and the peer would never notice that the link is slow.
+    """
+    end = socket.socket()
+    if math.isfinite(mbit):
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32768)
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+    return end
 
 
 @dataclass
@@ -67,7 +82,9 @@ class Relay:
         self._delay = link.trip_seconds / 2
         self._mbits = {"up": link.mbit_up, "down": link.mbit_down}
         self._idle_at = dict.fromkeys(self._mbits, 0.0)
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = _create_socket(link.mbit_up)
+        self._listener.bind(("127.0.0.1", 0))
+        self._listener.listen()
         self.port: int = self._listener.getsockname()[1]
         self.requests: list[HttpRequest] = []
         self._sockets: set[socket.socket] = set()
@@ -117,17 +134,16 @@ class Relay:
     def _serve(self, near: socket.socket) -> None:
         """Relay one connection in both directions, until both have closed."""
         time.sleep(2 * self._delay)  # the handshake
-        with near, suppress(OSError):
-            far = socket.create_connection(("127.0.0.1", self._target))
-            with far:
-                for end in (near, far):
-                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self._sockets |= {near, far}
-                last: list[HttpRequest] = []
-                back = self._start(self._pump, far, near, "down", last)
-                self._pump(near, far, "up", last)
-                back.join()
-                self._sockets -= {near, far}
+        with near, _create_socket(self._mbits["down"]) as far, suppress(OSError):
+            far.connect(("127.0.0.1", self._target))
+            for end in (near, far):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._sockets |= {near, far}
+            last: list[HttpRequest] = []
+            back = self._start(self._pump, far, near, "down", last)
+            self._pump(near, far, "up", last)
+            back.join()
+            self._sockets -= {near, far}
 
     def _pump(
         self,
@@ -148,6 +164,7 @@ class Relay:
                     sent_at += 8e-6 * len(data) / self._mbits[direction]
                     self._idle_at[direction] = sent_at
                 queue.put((sent_at + self._delay, data))
+                time.sleep(max(sent_at - _QUEUE_SECONDS - time.monotonic(), 0.0))
         queue.put((0.0, b""))
         writer.join()
 

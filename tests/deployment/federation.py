@@ -14,12 +14,28 @@ from typing import Any
 from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
+from simulations.runner.toml_text import format_value
 from simulations.storage.results import RunFolder
 from tests.deployment.counting_proxy import LOOPBACK, Link
 from tests.deployment.fork_server import start_fork_server
 from tests.deployment.node import TIMEOUT_SECONDS, Node, wait_for
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+_PROJECT = """
+[project]
+name = "bundled"
+version = "1.0.0"
+
+[tool.flwr.app]
+publisher = "fl-lowrank"
+fab-include = ["**/*.py"]
+
+[tool.flwr.app.components]
+serverapp = "{module}:server"
+clientapp = "{module}:client"
+
+[tool.flwr.app.config]
+"""
 
 
 def make_app(folder: Path) -> Path:
@@ -29,6 +45,21 @@ def make_app(folder: Path) -> Path:
     text = (REPOSITORY / "pyproject.toml").read_text("utf-8")
     text = text.replace('"simulations.client_app:app"', '"watched:app"')
     text = text.replace("fab-include = [", 'fab-include = [\n    "watched.py",')
+    (folder / "pyproject.toml").write_text(text, "utf-8")
+    return folder
+
+
+def bundle_app(
+    folder: Path, source: Path, config: Mapping[str, Any] | None = None
+) -> Path:
+    """Write an app of this clone's library and a module with `server` and `client`."""
+    for name in "clients", "fl_lowrank", "strategies":
+        ignored = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
+    shutil.copy(source, folder)
+    defaults = {**(config or {}), "out": "", "checkpoint": ""}
+    lines = (f"{key} = {format_value(key, x)}\n" for key, x in defaults.items())
+    text = _PROJECT.format(module=source.stem) + "".join(lines)
     (folder / "pyproject.toml").write_text(text, "utf-8")
     return folder
 

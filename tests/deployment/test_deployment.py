@@ -10,7 +10,7 @@ from fl_lowrank.flower.serialization import unpack
 from simulations.runner.app_folder import copy_app
 from simulations.runner.processes import marked_processes
 from simulations.runner.superlink import CONNECTION
-from tests.deployment.certificates import make_certificates, make_key
+from tests.deployment.certificates import create_tls_options, make_key
 from tests.deployment.federation import Federation, make_app
 from tests.deployment.node import wait_for
 from tests.deployment.scenario import (
@@ -46,21 +46,15 @@ def test_a_run_without_tls_survives_killed_nodes(tmp_path: Path) -> None:
 def test_a_run_with_tls_and_authentication_survives_killed_nodes(
     tmp_path: Path,
 ) -> None:
-    folder = make_certificates(tmp_path)
-    ca = folder / "ca.crt"
+    tls = create_tls_options(tmp_path, "--enable-supernode-auth")
     keys = [make_key(tmp_path / f"key-{i}") for i in range(NUM_NODES)]
     federation = Federation(
         tmp_path,
         NUM_NODES,
-        link_options=(
-            *("--ssl-ca-certfile", str(ca)),
-            *("--ssl-certfile", str(folder / "server.pem")),
-            *("--ssl-keyfile", str(folder / "server.key")),
-            "--enable-supernode-auth",
-        ),
-        trust=f'root-certificates = "{ca}"',
+        link_options=tls["link_options"],
+        trust=tls["trust"],
         node_options=lambda i: (
-            *("--root-certificates", str(ca)),
+            *tls["node_options"](i),
             *("--auth-supernode-private-key", str(keys[i])),
         ),
         before=[

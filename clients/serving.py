@@ -6,7 +6,7 @@ from dataclasses import replace
 from logging import INFO, WARNING
 from typing import Literal, NamedTuple, TypeAlias
 
-from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
 
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.compat import servers
@@ -269,7 +269,9 @@ class Responder(NamedTuple):
         _replace_arrays(reply, replace(answer, manifest=manifest))
         metrics = reply.content.metric_records
         if importance is not None and metrics:  # some strategies need no metrics
-            next(iter(metrics.values()))[GRADIENTS_KEY] = importance.num_gradients
+            key, record = next(iter(metrics.items()))  # which the app may keep
+            count = {GRADIENTS_KEY: importance.num_gradients}
+            reply.content[key] = MetricRecord({**record, **count})
         return reply
 
 

@@ -28,6 +28,7 @@ from fl_lowrank.parsing import values
 
 from .aggregation.patience import Patience
 from .checkpoint.progress import TrainingProgress
+from .ledger import rebuild_metrics
 from .running.asynchronous import run_versions
 from .running.loop import EvaluateFn, RunArguments, ShouldStop
 
@@ -212,6 +213,7 @@ class FedBuff(FedAvg):
         arrays = self._new_version()
         contents = [RecordDict(dict(records)) for records in self.metrics]
         metrics = self.train_metrics_aggr_fn(contents, self.weighted_by_key)
+        metrics = rebuild_metrics(metrics, dict(metrics.items()))  # the app may keep it
         metrics.setdefault("staleness", sum(self.ages) / len(self.ages))
         self.version = Version(server_round + 1, arrays)
         self._empty_buffer()

@@ -21,7 +21,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY
 
 from ..reporting.value_sizes import measure_records
 from . import workflows
-from .calls import replace_by_blanks
+from .calls import copy_parameters, replace_by_blanks
 from .transport import Transport, argument, node_id_of
 
 #: A run with at most this many rounds may be one pass of a loop.
@@ -170,6 +170,8 @@ def _on_call(
 
     while True:  # repeats only if `Transport.fail` asks for an uncompressed call
         call, sent = transport.open(node, task, ins, timeout)
+        if call.has_request:  # it may be sent again, after the app has changed its own
+            ins = _copy_instruction(ins)
         begin = time.monotonic()
         try:
             result = send(sent, timeout)
@@ -177,7 +179,7 @@ def _on_call(
             if left is None or left > 0.0:
                 parameters = transport.rebuild_refused(call, result)
                 if parameters is not None:  # the client lacks its reference model
-                    second = copy(sent)
+                    second = copy(ins)
                     second.parameters = parameters
                     result = send(second, left)
         except BaseException as error:
@@ -188,3 +190,11 @@ def _on_call(
                 raise
         else:
             return transport.close(call, result)
+
+
+def _copy_instruction(ins: Any) -> Any:
+    """Return an instruction with its own config and its own list of tensors."""
+    other = copy(ins)
+    other.config = copy(ins.config)
+    other.parameters = copy_parameters(ins.parameters)
+    return other

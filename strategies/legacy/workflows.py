@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from copy import copy
+from copy import copy, deepcopy
 from functools import partial
 from logging import WARNING
 from typing import Any, NamedTuple
 
-from flwr.app import ConfigRecord, Error, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message, RecordDict
 from flwr.compat.common import recorddict_compat as records
 
 from fl_lowrank.flower.chunks import cut_into_chunks
+from fl_lowrank.flower.conversions import snapshot
 from fl_lowrank.flower.internals import (
     ErrorCode,
     is_deployed,
@@ -245,12 +246,17 @@ def _send(
     ``waits`` says whether the caller will receive the replies itself.
     """
     opened = [_open(transport, message, timeout, waits=waits) for message in messages]
+    # A request may be sent again, and the app may change its records until then.
+    copies = [
+        _copy_records(message) if call is not None and call.has_request else message
+        for message, (_, call) in zip(messages, opened, strict=True)
+    ]
     ids = set[str]()
     try:
         with transport.sending():
             output = list(send([message for message, _ in opened]))
     finally:
-        for original, (message, call) in zip(messages, opened, strict=True):
+        for original, (message, call) in zip(copies, opened, strict=True):
             if call is None:
                 continue
             id_ = message.metadata.message_id
@@ -372,6 +378,15 @@ def _with_records(message: Message, changes: Mapping[str, Any]) -> Message:
     other = copy(message)
     other.content = RecordDict({**message.content, **changes})
     return other
+
+
+def _copy_records(message: Message) -> Message:
+    """Return a message with copies of the records, which share the arrays' bytes."""
+    records = {
+        key: snapshot(record) if isinstance(record, ArrayRecord) else deepcopy(record)
+        for key, record in message.content.items()
+    }
+    return _with_records(message, records)
 
 
 def _renew(message: Message) -> Message:

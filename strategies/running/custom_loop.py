@@ -14,6 +14,7 @@ from fl_lowrank.flower.internals import log
 from ..fedbuff import FedBuff
 from ..grid import CompressedGrid
 from ..inner.round_hook import remove_round_hook
+from ..ledger import rebuild_metrics
 from ..settings import Settings
 from .run import Run
 from .start_arguments import StartArguments
@@ -70,8 +71,10 @@ def run_custom_loop(
         elif run.is_resumed:  # no round has remained
             result.arrays = run.progress.arrays
     if isinstance(inner, FedBuff):
-        for version, metrics in result.train_metrics_clientapp.items():
-            metrics.update(run.progress.omit_app_keys(grid.ledger.round(version)))
+        table = result.train_metrics_clientapp
+        for version, metrics in table.items():
+            totals = run.progress.omit_app_keys(grid.ledger.round(version))
+            table[version] = rebuild_metrics(metrics, dict(metrics.items()) | totals)
     run.state.log_summary()
     return result
 

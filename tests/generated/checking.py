@@ -14,6 +14,7 @@ import numpy as np
 from tests.generated.app import App
 from tests.generated.process import observe_app
 from tests.generated.properties import guarantees, restarts, targets
+from tests.generated.properties.app_records import check_app_records
 from tests.generated.properties.conservation import check_conservation
 from tests.generated.properties.every_client import check_every_client
 from tests.generated.properties.holders import check_holders
@@ -44,6 +45,7 @@ PROPERTIES = {
     "one mean": check_one_mean,
     "lossless is plain": check_lossless,
     "same calls as plain Flower": check_same_calls,
+    "the app's records stay": check_app_records,
     "true ledger": check_ledger,
     "nothing left": check_leftovers,
     "unchanged stays unchanged": guarantees.check_unchanged,

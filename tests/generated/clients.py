@@ -204,7 +204,8 @@ class Clients:
                 content["arrays"] = to_record(self.app, trained)
             return Message(content, reply_to=message)
 
-        client_app = ClientApp(mods=[compress] if self.compresses else [])
+        mods = [self.record.watch.outer_mod, compress, self.record.watch.inner_mod]
+        client_app = ClientApp(mods=mods if self.compresses else [])
         client_app.train()(handle)
         client_app.evaluate()(handle)
         client_app.query()(handle)

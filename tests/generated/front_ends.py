@@ -90,6 +90,7 @@ def run_app(app: App, folder: Path, *, compresses: bool) -> Record:
             _forget_unsaved_transfers(record)
         settings["resume"] = settings["checkpoint"]
     run(server, network, settings, app.num_rounds, 0)
+    record.watch.check()
     record.ledger = server.wrapper.ledger if compresses else None
     server.wrapper = None
     return record

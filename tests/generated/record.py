@@ -13,6 +13,7 @@ import numpy as np
 from fl_lowrank.downlink.message import Broadcast
 from tests.generated.app import App
 from tests.generated.behaviors import Model
+from tests.support.record_watch import RecordWatch
 
 
 @dataclass(eq=False)
@@ -146,8 +147,10 @@ class Job:
         Of the app's message; None in the legacy API.
     node, round, model, mishaps
         As they were when the first message left the server.
-    sizes, configs, deadlines : list
-        The bytes of the arrays, the app's config and the expiry of each message.
+    notes : MetricRecord or dict
+        A part of the app's message, which the app changes once that message has left.
+    sizes, contents, deadlines : list
+        Of each message: the arrays' bytes, the app's other records, and the expiry.
     arrivals : list of Arrival
         The messages with a compressed model that have reached the client.
     known_masks : str
@@ -169,12 +172,13 @@ class Job:
     client: int
     purpose: str
     metadata: Any = None
+    notes: Any = field(default_factory=dict)
     node: Node | None = None
     round: int = 0
     model: Model = field(default_factory=dict)
     mishaps: set[str] = field(default_factory=set)
     sizes: list[int] = field(default_factory=list)
-    configs: list[dict[str, Any]] = field(default_factory=list)
+    contents: list[Any] = field(default_factory=list)
     deadlines: list[float] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
     known_masks: str = ""
@@ -223,6 +227,8 @@ class Record:
         By round, the global model before the server's edit.
     ledger : Ledger
         The ledger at the end of the run; None for plain Flower.
+    watch : RecordWatch
+        Keeps the records of the app, and of a mod before the library's.
     leftovers : list of str
         How the process differs from before the run.
     warnings : list of str
@@ -240,6 +246,7 @@ class Record:
     means: dict[int, Model] = field(default_factory=dict)
     models: dict[int, Model] = field(default_factory=dict)
     ledger: Any = None
+    watch: RecordWatch = field(default_factory=RecordWatch)
     leftovers: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 

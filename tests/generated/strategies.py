@@ -91,7 +91,9 @@ class Server:
                 model = self.record.models[round_]  # its checkpoint has the edits
         self.record.models[round_] = model
         edits = edit_model(self.app, model, round_)
-        arrays.update(to_record(self.app, edits))
+        with self.record.watch.editing():
+            arrays.update(to_record(self.app, edits))
+        self.record.watch.keep("global model", arrays)
         self.model = model | edits
         if self.wrapper is not None:
             self._evict_clients(round_)
@@ -146,6 +148,8 @@ def create_strategy(server: Server) -> flower.Strategy:
             content["config"] = ConfigRecord({**content["config"], **own})
             if app.own_models != "none":
                 content["arrays"] = to_record(app, server.select_model(client))
+            content["notes"] = server.record.jobs[-1].notes = MetricRecord({"stage": 0})
+            server.record.watch.keep("sent by the strategy", content)
             message.content = content
         return messages
 
@@ -227,9 +231,12 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
         for client in clients:
             proxy, ins = by_client[client]
             config = ins.config | server.create_job(client, purpose, round_)
+            config["stage"] = 0
+            record.jobs[-1].notes = config
             ins = replace(ins, config=config)
             if app.own_models != "none":
                 ins.parameters = write_model(server.select_model(client))
+            record.watch.keep("sent by the strategy", ins)
             yield proxy, ins
 
     class Watched(getattr(legacy, app.strategy, legacy.FedAvg)):

@@ -48,6 +48,7 @@ def test_a_small_sample_has_all_properties() -> None:
     assert [name for name in PROPERTIES if not tally.checks[name]] == []
     labels = {label for counts in tally.checks.values() for label in counts}
     assert labels >= {"residual", "shared vector", "mean", "delta", "step-ahead"}
+    assert tally.checks["the app's records stay"]["second message"]
     assert labels >= {"uplink error", "uplink size", "downlink error", "downlink size"}
 
 

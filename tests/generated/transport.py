@@ -22,8 +22,9 @@ from fl_lowrank.tools.testing import (
 from tests.generated.app import CRASHES, LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
-from tests.generated.record import Call, Job, Node, Transfer
+from tests.generated.record import Call, Job, Node, Record, Transfer
 from tests.support.legacy_runs import LocalProxy
+from tests.support.record_watch import take_snapshot
 
 
 class ServerKilled(Exception):
@@ -63,14 +64,24 @@ def _count_dense_reply(app: App, call: Call) -> int:
 
 
 def _count_request(
-    clients: Clients, job: Job, config: Mapping, size: int, dense: int
+    clients: Clients, job: Job, others: Mapping, size: int, dense: int
 ) -> None:
-    """Record a message of a job. Plain Flower would have sent only the first."""
+    """Record a message of a job. Plain Flower would have sent only the first.
+
+    ``others`` is what the message holds beside the model.
+    """
     transfer = Transfer(job.round, "down", job.purpose, size, 0 if job.sizes else dense)
     clients.record.transfers.append(transfer)
     job.sizes.append(size)
-    job.configs.append({key: config.get(key) for key in ("server-round", "lr")})
+    job.contents.append(take_snapshot(others))
     job.is_answered = False
+
+
+def _change_notes(record: Record, jobs: Iterable[Job]) -> None:
+    """Change the app's records after their messages have left, as a thread may."""
+    with record.watch.editing():
+        for job in jobs:
+            job.notes["stage"] += 1
 
 
 class _Network(Faults):
@@ -156,6 +167,7 @@ class WatchedGrid(LoopbackGrid):
         with_models = [m for m in requests if m.content.array_records]
         jobs = [self._prepare_request(message) for message in with_models]
         message_ids = super().dispatch(requests)
+        _change_notes(self.record, jobs)
         self._jobs = {key: job for key, job in self._jobs.items() if job not in jobs}
         for message, job in zip(with_models, jobs, strict=True):
             self._jobs[message.metadata.message_id] = job
@@ -170,7 +182,8 @@ class WatchedGrid(LoopbackGrid):
             node = self.find_node(metadata.dst_node_id)
             self.clients.begin_job(job, node, self.round, self.number_job(job), context)
         size = _count_bytes(message.content["arrays"].values())
-        _count_request(self.clients, job, config, size, _count_dense_bytes(job.model))
+        others = {key: x for key, x in message.content.items() if key != "arrays"}
+        _count_request(self.clients, job, others, size, _count_dense_bytes(job.model))
         job.deadlines.append(metadata.created_at + metadata.ttl)
         self.faults.faults[job.node.index] = self.select_fault(job.mishaps)
         return job
@@ -279,9 +292,11 @@ class WatchedProxy(LocalProxy):
         return job
 
     def evaluate(self, ins, timeout, group_id):
-        self._count_instruction(ins)
+        job = self._count_instruction(ins)
         with self.clients.watch_state(self.node):
-            return super().evaluate(ins, timeout, group_id)
+            result = super().evaluate(ins, timeout, group_id)
+        _change_notes(self.record, [job])
+        return result
 
     def fit(self, ins, timeout, group_id):
         job = self._count_instruction(ins)
@@ -291,6 +306,7 @@ class WatchedProxy(LocalProxy):
             raise TimeoutError
         with self.clients.watch_state(self.node):
             result = super().fit(ins, timeout, group_id)
+        _change_notes(self.record, [job])
         if mishaps.intersection(CRASHES):
             self.context.state = saved
         if mishaps.intersection(LOSSES):

@@ -43,7 +43,6 @@ def _check_second_message(job: Job) -> None:
     require(len(job.sizes) == 2, "a request is sent more than twice", job)
     is_refused = job.num_refusals and job.mishaps.isdisjoint(LOSSES)
     require(is_refused, "a request is sent again without a refusal", job)
-    require(job.configs[0] == job.configs[1], "the config has changed", job)
     if job.deadlines:  # the legacy API has none
         first, second = job.deadlines
         where = f"{job}: by {second - first:.0f} s"

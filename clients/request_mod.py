@@ -98,7 +98,10 @@ class RequestMod(ABC):
 
         def call_app(message: Message, context: Context) -> Message:
             with hide_own_records(context):
-                return call_next(message, context)
+                reply = call_next(message, context)
+                if reply.has_content():  # the app may keep it, even as `context.state`
+                    reply.content = RecordDict({**reply.content})
+                return reply
 
         with show_own_records(context):
             if not _needs_pipeline(message.content):
@@ -139,9 +142,12 @@ class RequestMod(ABC):
         name = next((n for n, config in configs.items() if self.key in config), None)
         if name is None:
             return self._forward_to_app(message, context, call_next)
-        data = configs[name].pop(self.key)
-        if name == self.key and not configs[name]:
+        config = {**configs[name]}  # a copy, since an outer mod may keep the record
+        data = config.pop(self.key)
+        if name == self.key and not config:
             del message.content[name]  # the server added the record for the request
+        else:
+            message.content[name] = ConfigRecord(config)
         request = None
         token = _is_serving.set(True)
         try:

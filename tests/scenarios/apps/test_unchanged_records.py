@@ -18,6 +18,7 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.wire.requests import GRADIENTS_KEY
 from tests.support import legacy_runs as legacy
 from tests.support.fleet import WEIGHTS, create_messages
 from tests.support.record_watch import RecordWatch, take_snapshot
@@ -67,9 +68,23 @@ def create_strategy(watch, base, *arguments):
     )
 
 
+@pytest.fixture(params=["simulated", "deployed"])
+def _both_runtimes(request, monkeypatch):
+    """A deployed server coalesces its messages, and lets clients cache the model."""
+    if request.param == "deployed":
+        for module in "nodes.coalescing", "running.run":
+            name = f"fl_lowrank.strategies.{module}.is_deployed"
+            monkeypatch.setattr(name, lambda: True)
+
+
+@pytest.mark.usefixtures("_both_runtimes")
 @DOWNLINKS
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "FedBuff"])
-@pytest.mark.quick_cases("Compressed-None", "CompressedGrid-auto", "FedBuff-auto")
+@pytest.mark.quick_cases(
+    "simulated-Compressed-None",
+    "deployed-CompressedGrid-auto",
+    "simulated-FedBuff-auto",
+)
 def test_no_record_of_the_message_api_changes(front_end, downlink):
     watch = RecordWatch()
     app = app_of(take_step, [watch.outer_mod, CompressionMod(), watch.inner_mod])
@@ -96,6 +111,19 @@ def test_no_record_of_the_message_api_changes(front_end, downlink):
     watch.check()
     assert watch.changed == []
     assert watch.labels.count("returned by a client") >= 2 * 2 * NUM_ROUNDS
+
+
+def test_the_count_of_gradients_is_added_to_a_copy_of_the_metrics():
+    watch = RecordWatch()
+    mod = CompressionMod(gradient=lambda model, *_: {"w": model["w"]})
+    nodes = LoopbackGrid(
+        app_of(take_step, [mod, watch.inner_mod]), 1, raise_errors=True
+    )
+    grid = CompressedGrid(nodes, "md_greedy(fraction=0.1)")
+    (reply,) = grid.send_and_receive(create_messages(nodes.node_ids, 1))
+    watch.check()
+    assert reply.content["metrics"][GRADIENTS_KEY] > 0
+    assert watch.changed == []
 
 
 def test_an_app_may_reply_with_the_state_of_its_context():

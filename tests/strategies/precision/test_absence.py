@@ -90,7 +90,6 @@ class Loop:
         return self.grid.ledger.error(round_)
 
 
-@pytest.mark.ci
 def test_new_and_long_absent_clients_keep_the_tight_target():
     ledger, _ = run([[1], *[[0]] * 10, [1], [2], [1]])
     assert [ledger.error(12), ledger.error(13)] == [TIGHT, TIGHT]

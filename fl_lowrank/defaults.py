@@ -41,6 +41,7 @@ AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.
 DEFAULT_TIMEOUT = 86_400.0
 #: A client that has been absent for more rounds may never deliver its next residual.
+#: A new client, and one that has lost its state, count as absent since the first round.
 MAX_ABSENCE = 10
 #: The size target of 1% is multiplied by the rounds between a client's updates, but at
 #: most by this number. A target of 4% still compresses the uplink 25-fold.

@@ -6,6 +6,10 @@ transport has far less overhead, so there the floor raises the traffic by more.
 
 The floor is a target, and nothing is padded: an update of zeros stays tiny. Arrays in
 float16 are compressed as float32, so the same target gives them twice the bytes.
+
+Neither target rises with a server optimizer, without error feedback, or for the masked
+updates of secure aggregation. Control variates also end the floor, and a stateful
+method ends the factor for sampled clients.
 """
 
 from __future__ import annotations

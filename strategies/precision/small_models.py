@@ -4,6 +4,10 @@ Such models are mostly statistical ones, or those of scikit-learn. Their apps of
 exchange sums, gradients or probabilities, from which the server solves or subtracts, so
 even rounding to 16 bits can ruin the result. Nothing in the messages shows that, and at
 most 256 kB per message are at stake.
+
+While both directions are lossless, the global model takes the dtypes that the clients
+return. Personal arrays, and all arrays under a stateful method, keep the dtype that was
+sent. Client-side clipping still selects top-k.
 """
 
 from __future__ import annotations

@@ -100,6 +100,10 @@ class LowRankUnbiased(Ranked):
     dtype, plus 8 bytes for the seed; if that is at least ``m n`` values, the tensor is
     sent uncompressed. Time: O(m n log max(m, n)).
 
+    ``shrunk(lowrank_unbiased(...))`` may decode to different last bits on different
+    CPUs. As a downlink, it then makes the server send uncompressed models to those
+    clients.
+
     Parameters
     ----------
     rank, ratio, floats

@@ -35,7 +35,8 @@ decoded.
 Wire cost: the positions and R cells, entropy coded. Sending positions and values at the
 same precision (``topk``) is always smaller. Sketches are meant for aggregation by a
 party that does not decode, such as a switch or a relay. The positions are not hidden,
-even if the cells are masked.
+even if the cells are masked, so sketches do not enable secure aggregation. A message
+takes 1.3 to 2.1 times the bytes of ``topk`` (``python -m benchmarks.sketch``).
 
 References
 ----------

@@ -111,6 +111,8 @@ class Ledger:
     `count_values` lists them. `summary` counts whole messages, as ``fl-lowrank
     compare`` does. Flower's overhead on the network is estimated separately.
 
+    Unlike the arrays that the server stores, the ledger grows with the run's length.
+
     Attributes
     ----------
     entries : list of Entry
@@ -491,7 +493,8 @@ class Ledger:
 
         An array has one row for each plan that it had during the run. Arrays that are
         coded jointly share their bytes in proportion to their sizes. The rows of a
-        direction add up to its total.
+        direction add up to its total. Reasons that are guessed from an array's values
+        may change between releases, but never override a guarantee.
 
         Returns
         -------

@@ -1,4 +1,8 @@
-"""Finds a compressed array's entries that docs/reference/guarantees.md protects."""
+"""Finds a compressed array's entries that docs/reference/guarantees.md protects.
+
+The positions of zeros cost at most a bit per entry, and almost nothing while they do
+not change.
+"""
 
 from __future__ import annotations
 

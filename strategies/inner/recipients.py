@@ -3,6 +3,9 @@
 Only then does ``replays="auto"`` let the downlink pass a client through models that it
 was not sent. The answer comes from whose code chooses the recipients, never from the
 messages: a second group of clients may first appear in any round.
+
+In the legacy API, an app also chooses recipients with its own ``Server``, client
+manager or workflow, and once it sends a model in a call of its own.
 """
 
 from __future__ import annotations

@@ -86,9 +86,23 @@ def create_fedavg():
     return FedAvg(fraction_evaluate=0.0)
 
 
-def test_the_example_of_the_guarantees_holds(caplog):
-    run_block("reference/guarantees.md", "import torch")
-    assert_quoted("reference/guarantees.md", "Clients sent", caplog.text)
+def test_a_compressed_table_keeps_its_unchanged_rows_and_its_zeros():
+    def train_and_prune(table):
+        table[:64] += 0.1 * torch.randn(64, 128)
+        table[:10] = 0.0
+        return table
+
+    tables = []
+
+    def record(_, arrays):
+        tables.append(arrays.to_torch_state_dict()["backbone.weight"])
+
+    strategy = Compressed(create_fedavg(), seed=0)
+    federate(strategy, train_and_prune, evaluate_fn=record)
+    before, *_, after = tables
+    assert torch.equal(after[64:], before[64:])
+    assert not after[:10].any()
+    assert strategy.ledger.compute_ratio("up") > 2
 
 
 def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
@@ -104,13 +118,16 @@ def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
 def test_the_log_explains_an_array_that_clients_keep(caplog):
     own = torch.randn(WITHOUT_SIZE_FLOOR, WITHOUT_SIZE_FLOOR)
     federate(Compressed(create_fedavg(), seed=0), lambda _: own, side=len(own))
-    assert_quoted("reference/guarantees.md", "cost most", caplog.text)
+    assert "These arrays cost most" in caplog.text
+    assert "recomputed: 'backbone.weight' does not depend on" in caplog.text
+    assert "list it in personal=[...]" in caplog.text
 
 
 @pytest.mark.ci
 def test_a_small_model_in_float64_saves_bytes_only_on_request(caplog):
     strategy = federate(Compressed(create_fedavg(), seed=0), dtype=torch.float64)
-    assert_quoted("reference/presets.md", "small and in float64", caplog.text)
+    assert 'small and in float64, so "auto" is lossless' in caplog.text
+    assert 'uplink="f16()", downlink="f16()" saves up to 4x' in caplog.text
     assert strategy.ledger.compute_ratio("up") == pytest.approx(1.0, abs=0.01)
 
     strategy = Compressed(create_fedavg(), uplink="f16()", downlink="f16()", seed=0)
@@ -124,8 +141,8 @@ def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):
 
     mods = [CompressionMod(memory=FileHome(tmp_path))]
     federate(Compressed(create_fedavg(), seed=0), mods=mods, evaluate_fn=delete_state)
-    assert_quoted("reference/fault-tolerance.md", "its request again", caplog.text)
-    assert_quoted("reference/fault-tolerance.md", "keeps losing", caplog.text)
+    assert "sending partition-0 its request again (reference missing)" in caplog.text
+    assert "partition-0 keeps losing its state between messages" in caplog.text
 
 
 def test_client_side_clipping_logs_its_defaults(caplog):

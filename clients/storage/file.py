@@ -54,6 +54,11 @@ class FileHome(Home):
     being replaced. On a full disk the previous state is kept, and later changes are
     lost.
 
+    The state holds the last compressed update and the state of error feedback. On disk,
+    the latter takes 1 to 2 models with ``ef``, half of that in bfloat16, 1 with
+    ``ef21`` or ``diana``, 2 with ``ef21sgdm``, and 3 with ``efdiana`` or ``dasha``. The
+    reference takes one more model, unless the server has ``downlink=None``.
+
     Parameters
     ----------
     folder : path, optional

@@ -1,6 +1,8 @@
 """One module for all of its import paths: those of earlier releases, and of a clone.
 
-Each path yields the same module object, so classes, caches and patches are shared.
+Each path yields the same module object, so classes, caches and patches are shared. The
+internal modules of releases since 0.10 can still be imported, but a function in them
+can change or disappear.
 """
 
 from __future__ import annotations

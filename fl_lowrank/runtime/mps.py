@@ -2,7 +2,8 @@
 
 Most compressors compute in float64, which MPS does not support. The library's entry
 points therefore copy MPS tensors to the CPU. The resulting payloads and compressor
-states are CPU tensors.
+states are CPU tensors, and so are decoded tensors. Only ``CompressedMean.decode``
+returns its result on MPS.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Once an app has been given a model, that method may return weights that were trained on
 private data. No fingerprint of such weights must reach the server.
+
+The call leaves ``Context.state`` and the global random generators unchanged. A client
+still downloads the arrays that differ from the server's. It downloads the whole model
+if ``get_parameters`` fails, after a resume, and with ``registration=False``.
 """
 
 from __future__ import annotations

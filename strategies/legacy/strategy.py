@@ -37,6 +37,18 @@ class LegacyStrategy(LegacyAttributes, Strategy):
     The methods follow the rounds, and leave instructions and results as they are;
     `Transport` compresses the calls. Each method passes its arguments on exactly as it
     got them, because custom strategies and servers rename arguments and add others.
+
+    BatchNorm's running statistics are recognized by their position, in PyTorch's and in
+    Keras's order. Control variates that repeat the model's shapes after it are
+    compressed, whether or not the initial model has them. An array of text, or a tensor
+    in the app's own serialization, passes unchanged beside the compressed arrays.
+    Parameters with another ``tensor_type``, and the result of ``get_parameters``, are
+    not compressed.
+
+    A result counts as a failure if it has damaged ``.npy`` data, an invalid number of
+    examples or new NaN values, also if its client is not wrapped. So does a compressed
+    result that was replaced or relabeled. A custom ``Server`` sees such a result with a
+    failed status, no examples, and the parameters that its client was sent.
     """
 
     inner: Any

@@ -4,6 +4,11 @@ An index names another array as soon as a list omits, inserts or reorders arrays
 identify only some of them, the *anchors*: a bias that starts at zero resembles nothing.
 The others follow from order and shape. A *reading* of the list gives each returned
 array the received arrays that it may stand for.
+
+Values cannot reliably identify vectors, arrays that start as constants, or layers that
+the client loads itself. A reply is refused if an array seems to be personal but cannot
+be identified. It is also refused if it lacks a personal matrix, but has another matrix
+of that shape which is unlike the received shared one, even if that is only a delta.
 """
 
 from __future__ import annotations

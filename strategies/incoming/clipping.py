@@ -3,6 +3,15 @@
 Differential privacy relies on that bound, but a decoded update includes the client's
 residual and may be longer than the clipped one. The evidence of clipping is that the
 largest of several different updates have the same Euclidean norm.
+
+The server scales updates down until a client reports a larger norm. If it keeps only
+the sum of a stateful method's updates, it warns without scaling them. The detection
+misses:
+
+- a bound that fewer than three updates reach, or that changes in each round while fewer
+  than three reach it;
+- bounds on single layers, and bounds in other norms;
+- clients that report a false norm.
 """
 
 from __future__ import annotations

@@ -327,7 +327,6 @@ def test_compression_is_blamed_only_for_a_model_that_it_has_changed(model) -> No
     assert all(x.index("no data") < x.index("compression had") for x in warnings)
 
 
-@pytest.mark.ci
 def test_an_app_that_always_fails_triggers_no_recovery() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         raise RuntimeError("no data here")

@@ -10,6 +10,7 @@ from fl_lowrank.strategies.reporting.advice import (
     describe_small_model,
     format_array_table,
 )
+from fl_lowrank.strategies.reporting.evidence import is_due_to_dtypes
 from fl_lowrank.strategies.reporting.initial_cost import (
     NOTABLE_SHARE,
     InitialCost,
@@ -40,6 +41,8 @@ def list_next_steps(
         return
     plain, run = comparison.list_pairs(names[0])[0]
     lossless = _list_lossless_directions(comparison, names[0])
+    if is_due_to_dtypes([row for row in run.arrays if row["direction"] == "up"]):
+        lossless = []  # the costliest arrays explain more than the small model
     if lossless:
         model_bytes = max(call.bytes_down for call in plain.calls)
         text = describe_small_model(lossless, model_bytes)

@@ -119,9 +119,9 @@ class Outbox:
         models = list(dict.fromkeys(pending.sent for pending in awaited))
         for model in models:
             state.follow_model(model)
+        targets = state.adapt_precision(models, round_)
         if state.settings.auto_is_lossless:
             self._explain_small_model(awaited[0].sent)
-        targets = state.adapt_precision(models, round_)
         if purpose == "train":
             self._warn_of_written_specs(awaited[0].sent.layout, round_)
 
@@ -139,6 +139,8 @@ class Outbox:
     def _explain_small_model(self, model: Model) -> None:
         """Log in which directions ``auto`` is lossless instead of compressing."""
         state = self.state
+        if 2 * state.advice.float_bytes < model.num_bytes:
+            return  # other arrays, such as pickles, decide on the ratio
         settings = state.settings
         lossless = list[Direction]()
         if state.uplink.has_lossless_auto:

@@ -178,9 +178,10 @@ class RunState:
         return precision.plan_round(self.uplink, observed, round_, model_bytes)
 
     def _note_size_floor(self, model: Model, model_bytes: int) -> None:
-        """Tell the log in which directions the size floor is active."""
+        """Tell the log the model's size, and where the size floor is active."""
         if model_bytes == 0:  # a message without a model says nothing about the run
             return
+        self.advice.float_bytes = model_bytes
         presets = dict[Direction, Preset]()
         if self.uplink.is_default and not self.advice.is_secure:
             presets["up"] = self.uplink.preset

@@ -22,6 +22,7 @@ from .. import overrides
 from ..incoming.replies import ParsedReply
 from ..ledger import Direction, Ledger, format_size
 from .error_floor import WINDOW, ErrorFloorDetector
+from .evidence import MIN_BYTES, is_due_to_size_floor, is_due_to_small_model
 from .initial_cost import NOTABLE_SHARE, estimate_initial_cost, list_advised_lines
 
 #: With a larger NMSE per update, the first rounds learn noticeably less.
@@ -64,8 +65,8 @@ _CATCHING_UP = "its client has missed rounds, or " + _LARGE_MASKS
 _NOT_IN_SUMS = ", except where the server keeps only the sum of a feedback state"
 _REFACTORED = (
     "%s: the server turns the model's matrices into orthogonal factors, as an SVD "
-    "does. Later rounds cannot correct their compression error, so both directions "
-    "keep it small, and save only about 6x"
+    "does. Later rounds cannot correct their compression error, so it is kept "
+    "small, and the compressed arrays shrink only about 6x"
 )
 _VARIATES = (
     "%s: the model is followed by arrays of the same shapes, like the control variates "
@@ -111,9 +112,9 @@ _LARGE_VALUES = (
 _MIN_VALUE_BYTES = 1000
 _LOW_RATIO = "%s: %s. These arrays cost most; ledger.arrays() lists all of them.\n%s"
 _SIZE_FLOOR = (
-    "The model is small, so the default's size floor protects its accuracy: the size "
-    f"target rises to {SIZE_FLOOR:,} bytes, but at most to {MAX_FLOOR_RATIO:.0%} of "
-    "the model"
+    "The model is small, so the default's size floor protects its accuracy: on the {}, "
+    f"the size target rises to {SIZE_FLOOR:,} bytes, but at most to "
+    f"{MAX_FLOOR_RATIO:.0%} of the model"
 )
 #: A direction with a lower compression ratio is explained.
 _MIN_RATIO = 5.0
@@ -121,7 +122,6 @@ _DIRECTION_NAMES: dict[Direction, str] = {"up": "uplink", "down": "downlink"}
 _NUM_ROWS = 5  # for each direction
 #: Unexpected reasons with this share of the bytes are worth a warning.
 _WARNING_SHARE = 0.1
-_MIN_BYTES = 1 << 14  # a smaller cost is below Flower's own overhead for two messages
 _MAX_NAME = 60
 
 _Rows = list[dict[str, Any]]  # of `Ledger.arrays`
@@ -140,11 +140,13 @@ class Advice:
     suggests_replays : bool
         Whether the user has left the setting ``replays`` at its default.
     expected_low_ratios : tuple
-        The directions whose low ratio needs no table, for a small model in float64.
+        The directions in which a small model in float64 is not expected to shrink.
     is_secure : bool
         Whether the app uses Flower's secure aggregation.
     floored_directions : tuple
         The directions whose size target the size floor has raised.
+    float_bytes : int
+        The size of the floating-point arrays of the last model that was sent.
     """
 
     who: str = "Compressed"
@@ -153,6 +155,7 @@ class Advice:
     expected_low_ratios: tuple[Direction, ...] = ()
     is_secure: bool = False
     floored_directions: tuple[Direction, ...] = ()
+    float_bytes: int = 0
     _logged: set[str] = field(default_factory=set)
     _floor: ErrorFloorDetector = field(default_factory=ErrorFloorDetector)
     _explained: set[Direction] = field(default_factory=set)
@@ -292,7 +295,7 @@ class Advice:
         for direction, direction_name in _DIRECTION_NAMES.items():
             values = ledger.count_values(direction)
             sent, _ = ledger.count_traffic(direction)
-            if values.total() <= max(_WARNING_SHARE * sent, _MIN_BYTES):
+            if values.total() <= max(_WARNING_SHARE * sent, MIN_BYTES):
                 continue
             totals = ledger.totals.items()
             count = sum(t.num_messages for (_, own, _), t in totals if own == direction)
@@ -321,7 +324,7 @@ class Advice:
             costs = sum(row["bytes"] for row in unexpected)
             total = sum(row["bytes"] for row in later)
             is_low = sum(row["bytes_dense"] for row in later) < _MIN_RATIO * total
-            if is_low and costs > max(_WARNING_SHARE * total, _MIN_BYTES):
+            if is_low and costs > max(_WARNING_SHARE * total, MIN_BYTES):
                 shown[direction] = rows[:_NUM_ROWS]
                 if unexpected[0] not in shown[direction]:  # the cause of the warning
                     shown[direction].append(unexpected[0])
@@ -353,7 +356,7 @@ class Advice:
         total = sent_up + sent_down
         cost = estimate_initial_cost(ledger.entries, ledger.arrays())
         size = cost.total
-        if not total > size > max(NOTABLE_SHARE * total, _MIN_BYTES):
+        if not total > size > max(NOTABLE_SHARE * total, MIN_BYTES):
             return []
         lines = list_advised_lines(
             is_legacy=self.is_legacy,
@@ -378,7 +381,6 @@ class Advice:
             direction
             for direction in _DIRECTION_NAMES
             if direction not in self._explained
-            and direction not in self.expected_low_ratios
             and ledger.compute_array_ratio(direction) < _MIN_RATIO
         ]
         if not low:
@@ -391,8 +393,26 @@ class Advice:
         return {
             direction: rows
             for direction, rows in found.items()
-            if rows and not (self.is_secure and _are_usual_secure_costs(rows))
+            if rows and not self._is_expected(ledger, direction, rows)
         }
+
+    def _is_expected(self, ledger: Ledger, direction: Direction, rows: _Rows) -> bool:
+        """Return whether a low ratio has a known cause, and so needs no table."""
+        if self.is_secure and _are_usual_secure_costs(rows):
+            return True
+        return direction in self.expected_low_ratios and is_due_to_small_model(
+            ledger, direction, rows, self.float_bytes
+        )
+
+    def _list_floor_causes(self, ledger: Ledger) -> list[Direction]:
+        """Return the directions in which the size floor accounts for the bytes."""
+        every = ledger.arrays()
+        directions = []
+        for direction in self.floored_directions:
+            rows = [row for row in every if row["direction"] == direction]
+            if is_due_to_size_floor(ledger, direction, rows, self.float_bytes):
+                directions.append(direction)
+        return directions
 
     def _log_table(
         self, level: int, ledger: Ledger, shown: Mapping[Direction, _Rows]
@@ -405,8 +425,9 @@ class Advice:
                 for direction in shown
             )
             finding = ", and ".join(ratios)
-            if any(direction in self.floored_directions for direction in shown):
-                finding += f". {_SIZE_FLOOR}"
+            floored = self._list_floor_causes(ledger)
+            if links := [_DIRECTION_NAMES[x] for x in shown if x in floored]:
+                finding += ". " + _SIZE_FLOOR.format(" and the ".join(links))
             table = format_array_table([row for rows in shown.values() for row in rows])
             log(level, _LOW_RATIO, self.who, finding, table)
 

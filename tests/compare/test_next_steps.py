@@ -134,6 +134,20 @@ def test_the_advice_knows_that_a_small_model_is_lossless(
         assert (part in report) == (advice == "uplink=None")
 
 
+def test_a_small_model_is_not_blamed_for_large_integer_replies(monkeypatch):
+    def fit(self, parameters, config):
+        counts = np.random.default_rng(0).integers(2**62, size=5000)
+        return [parameters[0] + 0.001, counts], 1, {}
+
+    model = [START[0][:2].astype("f8"), np.zeros(5000, np.int64)]
+    monkeypatch.setitem(globals(), "START", model)
+    monkeypatch.setattr(Tuner, "fit", fit)
+    monkeypatch.setattr(FedAvg, "aggregate_fit", lambda *_: (None, {}))
+    report = " ".join(str(compare(on_server=True, on_clients=True)).split())
+    assert "nothing is saved" not in report
+    assert "integer: '1' has an integer or boolean dtype" in report
+
+
 def test_a_record_with_automatic_16_bits_still_gets_a_more_precise_setting():
     runs = {PLAIN: [RunRecord()], "default": [RunRecord(auto_is_f16=True)]}
     comparison = Comparison(2, {"default": {"preset": "default"}}, runs=runs)

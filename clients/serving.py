@@ -55,7 +55,7 @@ from .offered_parameters import (
 from .omitted_bits import load_omitted_bits, save_omitted_bits
 from .received_model import answer_nonce, has_reference, restore_model
 from .reply_names import warn_possibly_sent
-from .run_log import log_once
+from .run_log import log_once, warn_of_large_context
 from .settings import InitialSetting
 from .storage import Home, choose
 from .storage.file_slot import limit_reads
@@ -173,6 +173,7 @@ class Responder(NamedTuple):
         ):
             single_array_record(message, "the request")  # raises the appropriate error
         received = Model(dict(message.content.array_records.items()))
+        warn_of_large_context(self.memory, context, received.num_bytes)
         if MASKING_KEY in message.content:
             return self._train_masked(message, context, call_next, request, received)
         lossy, _ = split_lossy_and_exact(received.layout, request.exact)

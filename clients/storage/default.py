@@ -141,6 +141,9 @@ class ContextHome(Home):
     A Context holds the state of only one run. Further interleaved runs need a
     `FileHome`.
 
+    A SuperNode discards a Context that takes too long to save, together with the app's
+    own state. A deployed client therefore warns if the model is larger than 50 MB.
+
     Examples
     --------
     >>> from flwr.clientapp import ClientApp

@@ -169,3 +169,41 @@ def test_a_title_with_one_cell_fewer_than_the_header_remains_a_title():
 def test_one_odd_row_rules_out_row_names(last, num_copies):
     with pytest.raises(SimulationError, match="3 cells on line 2, as in the header"):
         tables.read(HEADER + add_row_names(ROWS * num_copies) + last)
+
+
+def add_first_column(numbers):
+    return "".join(f"{x},{row}" for x, row in zip(numbers, ROWS, strict=True))
+
+
+def test_distinct_integers_without_a_header_stay_a_feature_with_a_warning():
+    body = add_first_column(range(840, 3000, 180))
+    data = tables.read(body, "t.csv:V4")
+    assert_same_samples(data, f"weight,{HEADER}{body}")
+    (warning,) = data.warnings
+    assert re.search(r"'V1' is used .* '840', look like IDs.* delete that", warning)
+    assert not tables.read(f"weight,{HEADER}{body}").warnings
+
+
+@pytest.mark.parametrize(
+    "numbers", [[7, *range(7, 84, 7)], [7.5, *range(14, 91, 7)], range(12)]
+)
+def test_other_first_columns_are_not_called_features_that_look_like_ids(numbers):
+    data = tables.read(add_first_column(numbers), "t.csv:V4")
+    assert "is used as a feature" not in " ".join(data.warnings)
+
+
+@pytest.mark.parametrize("row", ["1.5,,u,a", ",1.5,u,a", "1.5, ,,u,a,", "1.5,,,a"])
+@pytest.mark.parametrize(
+    ("header", "source", "separator"), [(HEADER, "t.csv", ";"), ("", "t.csv:V3", "\t")]
+)
+def test_repeated_separators_are_named(row, header, source, separator):
+    text = f"{header}{BODY}{row}\n".replace(",", separator)
+    with pytest.raises(SimulationError, match="remove the repeated separators") as info:
+        tables.read(text, source)
+    assert f"expected 3 cells on line {len(text.splitlines())}," in str(info.value)
+    assert repr(separator) in str(info.value)
+
+
+def test_a_row_with_too_many_values_is_not_blamed_on_separators():
+    with pytest.raises(SimulationError, match="put quotation marks around"):
+        tables.read(f"{HEADER}{BODY}1,5,,u,a\n")

@@ -133,9 +133,17 @@ def _fit_row(line: int, cells: list[str], width: int, layout: Layout) -> list[st
     """Add or remove empty cells at the end of a row, to give it the table's width."""
     if len(cells) == width:
         return cells
-    if any(cell.strip(BLANKS) for cell in cells[width:]):
+    stripped = strip_row(cells)
+    if len(stripped) <= width:
+        return cells[:width] + [""] * (width - len(cells))
+    num_empty = stripped.count("")
+    if len(stripped) - num_empty > width:
         raise _create_width_error(line, len(cells), layout)
-    return cells[:width] + [""] * (width - len(cells))
+    raise SimulationError(
+        f"expected {width} cells on line {line}, found {len(stripped)}, with "
+        f"{num_empty} of them empty; remove the repeated separators "
+        f"({layout.separator!r}) in that row, and in others like it."
+    )
 
 
 def _create_width_error(line: int, num_cells: int, layout: Layout) -> SimulationError:

@@ -34,6 +34,7 @@ class Numbers:
     values: Array
     mean: float
     std: float
+    has_distinct_integers: bool
     width = 1
 
     def describe(self) -> dict[str, Any]:
@@ -113,7 +114,8 @@ def _standardize(column: Column, numbers: Array, is_train: Array) -> Numbers | L
     known = numbers[is_known & is_train]
     if not len(known):
         return LeftOut(column, f"its training rows have only gaps, such as {cell}")
-    if _has_ids(column.name, numbers):
+    has_distinct_integers = _has_distinct_integers(numbers)
+    if has_distinct_integers and _has_ids(column.name, numbers):
         return LeftOut(column, f"its distinct integers, such as {cell}, look like IDs")
     with np.errstate(over="ignore", invalid="ignore"):  # reported below
         # The deviation of equal numbers would be a rounding error, and not 0.
@@ -123,17 +125,21 @@ def _standardize(column: Column, numbers: Array, is_train: Array) -> Numbers | L
     if not np.isfinite(std) or not np.isfinite(values).all():
         cell = quote_cell(column.list_cells()[np.nanargmax(np.abs(numbers))])
         return LeftOut(column, f"the number {cell} is too large")
-    return Numbers(column, values, float(mean), float(std))
+    return Numbers(column, values, float(mean), float(std), has_distinct_integers)
 
 
-def _has_ids(name: str, numbers: Array) -> bool:
-    """Return whether most rows have distinct integers that identify them."""
+def _has_distinct_integers(numbers: Array) -> bool:
+    """Return whether most rows have a number, and these are distinct integers."""
     known = numbers[~np.isnan(numbers)]
     if len(known) <= len(numbers) / 2 or (known != known.round()).any():
         return False
-    steps = np.diff(np.sort(known))
-    is_consecutive = (steps == 1).mean() >= _MIN_CONSECUTIVE
-    return bool(steps.all() and (is_consecutive or _ID_NAME.search(name)))
+    return bool(np.diff(np.sort(known)).all())
+
+
+def _has_ids(name: str, integers: Array) -> bool:
+    """Return whether distinct integers are consecutive, or are named like IDs."""
+    steps = np.diff(np.sort(integers[~np.isnan(integers)]))
+    return bool((steps == 1).mean() >= _MIN_CONSECUTIVE or _ID_NAME.search(name))
 
 
 def _read_categories(column: Column, odd_row: int) -> Categories | LeftOut:

@@ -15,7 +15,7 @@ import psutil
 from ....errors import SimulationError
 from ..raw import FLOAT32_BYTES, Array, Split
 from ..splitting import SPLIT_NOTE, choose_test_samples
-from .cells import Column, fold_text
+from .cells import Column, fold_text, quote_cell
 from .columns import Sheet, read_sheet
 from .features import Categories, LeftOut, Numbers, read_features
 from .header_advice import explain_doubt
@@ -95,9 +95,27 @@ def _build_table(sheet: Sheet, label_column: Column, max_bytes: int) -> Table:
         *explain_merged_classes(label_column),
         *explain_single_rows(labels, class_names, sheet.lines),
         *sheet.warnings,
+        *_explain_kept_ids(sheet, used[0]),
         *reasons,
     )
     return Table(train, test, class_names, described, notes, warnings)
+
+
+def _explain_kept_ids(sheet: Sheet, first: Numbers | Categories) -> Iterator[str]:
+    """Warn if the first column may hold IDs, and no header can tell.
+
+    The column stays a feature, since leaving it out would change the samples of runs
+    that are resumed.
+    """
+    if sheet.has_header or first.column is not sheet.columns[0]:
+        return
+    if isinstance(first, Numbers) and first.has_distinct_integers:
+        cell = quote_cell(first.column.find_first_cell())
+        yield (
+            f"Column {first.column.name!r} is used as a feature, but its distinct "
+            f"integers, such as {cell}, look like IDs; if they are, delete that "
+            "column, and lower the number of the labels' column in --dataset by one."
+        )
 
 
 def _select_features(

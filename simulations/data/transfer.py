@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import re
 import ssl
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
 from http.client import HTTPException, HTTPResponse
 from pathlib import Path
@@ -22,15 +24,22 @@ from ..errors import SimulationError
 _TIMEOUT_SECONDS = 30.0
 #: The pause before each retry.
 _PAUSE_SECONDS = (1.0, 2.0, 4.0)
+#: The longest pause for which a server can ask with ``Retry-After``.
+_MAX_PAUSE_SECONDS = 120.0
 #: A server must not fill the disk. The largest file, that of CIFAR-10, has 170 MB.
 _MAX_BYTES = 10**9
 _CHUNK_BYTES = 2**16
 _MAX_REASON_LENGTH = 300
+_SECONDS = re.compile(r"[0-9]+(\.[0-9]+)?")
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,18})-\d+/(?:(\d{1,18})|\*)", re.IGNORECASE)
 
 
 class _TransientError(SimulationError):
-    """A failure after which another attempt may succeed."""
+    """A failure after which another attempt may succeed, in `retry_after` seconds."""
+
+    def __init__(self, message: str, retry_after: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
 
 
 class _Span(NamedTuple):
@@ -64,8 +73,9 @@ def fetch_file(address: str, path: Path, check: Callable[[Path], None]) -> None:
     """Save the file at an address, with retries after a cut, a timeout, 429 or 5xx.
 
     A retry asks only for the missing bytes, and does not count if the file has grown
-    beyond its largest size so far. `check` must raise `SimulationError` if the file is
-    invalid. After any error, the caller should delete the file.
+    beyond its largest size so far. It waits as long as ``Retry-After`` asks, up to a
+    limit. `check` must raise `SimulationError` if the file is invalid. After any error,
+    the caller should delete the file.
     """
     path.write_bytes(b"")
     largest_size = num_retries = 0
@@ -82,6 +92,9 @@ def fetch_file(address: str, path: Path, check: Callable[[Path], None]) -> None:
                 action = f"retry {num_retries} of {len(_PAUSE_SECONDS)}"
             else:
                 raise
+            if error.retry_after > pause:
+                pause = min(error.retry_after, _MAX_PAUSE_SECONDS)
+                action += f" in {math.ceil(pause)} s"
             reason = describe_failure(error)
             print(f"Download failed ({reason}); {action}", file=sys.stderr)
             time.sleep(pause)
@@ -149,7 +162,8 @@ def _request_rest(address: str, size: int) -> HTTPResponse | None:
         is_busy = error.code == HTTPStatus.TOO_MANY_REQUESTS
         if error.code < HTTPStatus.INTERNAL_SERVER_ERROR and not is_busy:
             raise
-        raise _TransientError(describe_failure(error)) from error
+        retry_after = _parse_retry_after(error.headers.get("Retry-After", ""))
+        raise _TransientError(describe_failure(error), retry_after) from error
     except (OSError, HTTPException) as error:
         reason = error.reason if isinstance(error, URLError) else error
         # A host that was reached before may return. A machine without a network, or an
@@ -158,6 +172,17 @@ def _request_rest(address: str, size: int) -> HTTPResponse | None:
             raise
         raise _TransientError(describe_failure(error)) from error
     return answer
+
+
+def _parse_retry_after(header: str) -> float:
+    """Return the seconds that a header gives as a number or a date; 0 if invalid."""
+    if _SECONDS.fullmatch(header.strip()):
+        return float(header)
+    try:
+        date = parsedate_tz(header)
+        return 0.0 if date is None else mktime_tz(date) - time.time()
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _is_interruption(error: object) -> bool:

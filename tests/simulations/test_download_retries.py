@@ -9,9 +9,11 @@ import ssl
 import subprocess
 import threading
 from contextlib import contextmanager, suppress
+from email.utils import formatdate
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pytest
 
@@ -277,3 +279,33 @@ def test_an_untrusted_certificate_is_refused_at_once(download, certificate, caps
     ):
         download(server.address)
     assert "retry" not in capsys.readouterr().err
+
+
+NOW = 1_800_000_000
+PAUSES = {
+    "seconds": ("30", 30),
+    "a date": (formatdate(NOW + 45, usegmt=True), 45),
+    "above the limit": ("3600", 120),
+    "too many digits": ("9" * 5000, 120),
+    "a past date": (formatdate(NOW - 45, usegmt=True), 0),
+    "an impossible date": ("Mon, 04 Jan 99999 14:00:00 GMT", 0),
+    "negative": ("-5", 0),
+    "no number": ("nan", 0),
+}
+
+
+@pytest.mark.parametrize("name", PAUSES)
+def test_a_retry_waits_as_long_as_the_server_asks(name, download, monkeypatch):
+    header, seconds = PAUSES[name]
+    pauses = []
+    clock = SimpleNamespace(sleep=pauses.append, time=lambda: NOW)
+    monkeypatch.setattr(transfer, "time", clock)
+
+    def refuse(code, handler):
+        handler.send_response(code)
+        handler.send_header("Retry-After", header)
+        handler.end_headers()
+
+    with serve(partial(refuse, 429), partial(refuse, 503), fail(500), send) as server:
+        download(server.address)
+    assert pauses == [seconds, seconds, 0]

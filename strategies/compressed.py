@@ -152,6 +152,8 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
     ----------
     inner : Strategy
         The strategy that samples clients, aggregates and evaluates, from either API.
+        It is kept as the attribute ``inner``. If your strategy has an attribute of that
+        name itself, reach it as ``strategy.inner.inner``.
     uplink : str or Compressor, optional
         The compressor of the clients' updates: a spec string such as
         ``"topk(fraction=0.01)"``, rules by array name (see `fl_lowrank.ModelCodec`), or

@@ -202,6 +202,10 @@ def _choose_target(summaries: Sequence[Summary], level: float) -> float:
 def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
     """Tabulate the model quality of each setting, its compression error, and times."""
     is_text = all(summary.is_text for summary in summaries)
+    # A target that the initial model meets says nothing about the training.
+    shows_target = not is_text and any(
+        summary.first_round_reaching(target) != 0 for summary in summaries
+    )
     if is_text:
         headers = ["Test loss"]
         caption = "Test loss: nats per character, after the last round"
@@ -214,7 +218,9 @@ def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
             if count == "1"
             else f"Test accuracy,\nmean of\nlast {count}"
         )
-        headers = [mean, "Final\naccuracy", f"{unit}\nto {target:.0%}\naccuracy"]
+        headers = [mean, "Final\naccuracy"]
+        if shows_target:
+            headers.append(f"{unit}\nto {target:.0%}\naccuracy")
         caption = f"Test accuracy: {_describe_average(summaries)}"
     if any(len(summary.runs) > 1 for summary in summaries):
         caption += ", ± standard deviation over seeds"
@@ -224,7 +230,8 @@ def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
     for summary in summaries:
         table.add_row(
             _label(summary),
-            *((_loss(summary),) if is_text else _accuracy(summary, target)),
+            *((_loss(summary),) if is_text else _accuracy(summary)),
+            *([_format_time_to(summary, target)] if shows_target else []),
             "-" if summary.nmse is None else f"{summary.nmse:.3g}",
             f"{summary.codec_seconds:.1f}",
             f"{summary.wall_seconds:.0f}" if summary.wall_seconds else "-",
@@ -340,14 +347,21 @@ def _label(summary: Summary) -> str:
     return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
 
-def _accuracy(summary: Summary, level: float) -> tuple[str, str, str]:
-    """Format the mean and the final accuracy, and when `level` was first reached."""
-    reached, when = summary.first_round_reaching(level), "never"
-    if reached is not None:
-        minutes = summary.count_minutes_to(level)
-        when = f"{minutes:.1f} min" if minutes else str(reached)
+def _accuracy(summary: Summary) -> tuple[str, str]:
+    """Format the mean and the final accuracy."""
     mean = format_accuracy(summary.last_accuracy, summary.last_accuracy_deviation)
-    return mean, format_accuracy(summary.accuracy[-1]), when
+    return mean, format_accuracy(summary.accuracy[-1])
+
+
+def _format_time_to(summary: Summary, level: float) -> str:
+    """Format when `level` was first reached, unless the initial model reaches it."""
+    reached = summary.first_round_reaching(level)
+    if reached is None:
+        return "never"
+    if reached == 0:
+        return "-"
+    minutes = summary.count_minutes_to(level)
+    return f"{minutes:.1f} min" if minutes else str(reached)
 
 
 def _loss(summary: Summary) -> str:

@@ -58,6 +58,7 @@ def _compare_with_largest_class(summaries: Sequence[Summary]) -> Iterator[str]:
     """Name the runs whose final model is no more accurate than a constant answer."""
     names: dict[float, list[str]] = {}
     rates: dict[str, None] = {}
+    rounds: dict[str, None] = {}
     for summary in summaries:
         total = sum(summary.test_class_counts)
         if summary.is_text or not total:
@@ -70,11 +71,14 @@ def _compare_with_largest_class(summaries: Sequence[Summary]) -> Iterator[str]:
                 name += f" ({count} of {len(summary.runs)} seeds)"
             names.setdefault(largest / total, []).append(name)
             rates |= dict.fromkeys(_list_rates(summary.settings))
+            rounds[f"--num-rounds {summary.num_rounds}"] = None
     for share, group in names.items():
         yield (
             f"Always predicting the largest class gives {share:.2%} accuracy. These "
             f"runs end no higher: {'; '.join(group)}."
         )
+    if rounds:
+        yield f"They may have had too few rounds: {', '.join(rounds)}."
     if rates:
         yield f"Their learning rates may not suit the task: {', '.join(rates)}."
 

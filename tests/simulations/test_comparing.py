@@ -177,6 +177,8 @@ def test_the_report_notes_settings_changed_on_resume(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_report_of_the_default_fits_80_columns(tmp_path: Path) -> None:
     write(tmp_path, 4, uplink=DEFAULT_UPLINK)
+    initial, *later = RunFolder(tmp_path).read_rounds()
+    RunFolder(tmp_path).write_rounds([initial | {"accuracy": 0.1}, *later])
     shown = reported(tmp_path, width=80)
     labels = [line.split("│")[0].strip() for line in shown.splitlines() if "│" in line]
     assert labels == ["default", "default"]  # one line in each table

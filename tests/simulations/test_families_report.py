@@ -46,7 +46,7 @@ def test_the_table_averages_the_reported_errors(tmp_path):
     write_report(tmp_path, Console(file=shown, width=80))
     lines = shown.getvalue().partition("Communication")[0].splitlines()
     rows = [line.split("│") for line in lines if "│" in line]
-    errors = {row[0].strip(): row[4].strip() for row in rows}
+    errors = {row[0].strip(): row[3].strip() for row in rows}
     assert errors == {"exact": "-", "lossy": "1.5"}
 
 

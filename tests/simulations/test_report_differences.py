@@ -74,7 +74,21 @@ def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figu
 @pytest.mark.quick_cases("fedadam---lr 0.5, --server-lr 1")
 def test_a_run_that_fails_to_learn_names_its_rates(strategy, rates, tmp_path, figures):
     write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1), strategy=strategy, lr=0.5)
-    assert f"may not suit the task: {rates}." in report(tmp_path)[0]
+    text, _ = report(tmp_path)
+    assert f"may not suit the task: {rates}." in text
+    assert "too few rounds: --num-rounds 2." in text
+
+
+def test_a_target_that_the_initial_model_meets_is_omitted(tmp_path, figures):
+    write_row(tmp_path, "high", {0: 0.07})
+    text, rows = report(tmp_path)
+    assert "to 5%" not in text
+    assert rows["high"]["rounds_to_target"] == 0
+    write_row(tmp_path, "low", {0: 0.02})
+    text, _ = report(tmp_path)
+    assert "to 5%" in text
+    assert "high 7.00% 7.00% - " in text
+    assert "low 2.00% 2.00% never " in text
 
 
 def test_rounds_of_an_older_release_do_not_count_as_zero(tmp_path, figures):

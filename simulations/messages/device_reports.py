@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Collection, Iterable
 
 from flwr.app import ConfigRecord, Message
 from torch import Tensor
+
+from fl_lowrank.clients.storage.cluster import is_on_cluster
 
 from ..common.devices import describe_device
 
@@ -20,6 +23,7 @@ _HIDDEN_GPU = (
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0, or add client-resources-num-gpus=0.25 to "
     "the federation config"
 )
+_NO_GPU = "The workers of the Ray cluster may also have no GPU"
 
 
 def report_device(trained: Tensor) -> ConfigRecord:
@@ -42,6 +46,11 @@ def read_devices(replies: Iterable[Message]) -> set[str]:
 def log_devices(devices: Collection[str], *, expects_gpu: bool) -> None:
     """Log the clients' devices, with the remedy if none is the expected GPU."""
     if expects_gpu and set(devices) == {"cpu"}:
-        logger.warning(_HIDDEN_GPU)
+        logger.warning(f"{_HIDDEN_GPU}. {_NO_GPU}" if _uses_cluster() else _HIDDEN_GPU)
     else:
         logger.info("Clients have trained on %s", " and ".join(sorted(devices)))
+
+
+def _uses_cluster() -> bool:
+    """Return whether Ray has several nodes, or was told to join a cluster."""
+    return is_on_cluster() or os.environ.get("RAY_ADDRESS", "") not in ("", "local")

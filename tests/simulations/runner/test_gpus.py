@@ -18,6 +18,7 @@ from simulations.common import devices
 from simulations.errors import SimulationError
 from simulations.local import training
 from simulations.main import main
+from simulations.messages.device_reports import log_devices
 from simulations.runner import gpus
 from simulations.runner import main as runner
 from simulations.runner.arguments import read_arguments
@@ -318,6 +319,14 @@ def test_the_log_names_the_devices_once(server, tmp_path, monkeypatch, caplog):
         train_over_loopback(2, settings)
     (line,) = (x for x in caplog.messages if "Clients have trained on cpu" in x)
     assert ("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0" in line) == (server == GPU)
+
+
+@pytest.mark.parametrize("address", ["", "local", "127.0.0.1:6379"])
+def test_the_log_adds_that_a_cluster_may_have_no_gpu(address, monkeypatch, caplog):
+    monkeypatch.setenv("RAY_ADDRESS", address)
+    log_devices({"cpu"}, expects_gpu=True)
+    assert "Ray hides GPUs" in caplog.text
+    assert ("may also have no GPU" in caplog.text) == (":" in address)
 
 
 def test_one_client_without_gpu_memory_ends_the_run(tmp_path, monkeypatch):

@@ -121,9 +121,7 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     rounds.complete()
     # A user's strategy need not return metrics.
     if not result.train_metrics_clientapp and not strategy.ledger.has_usable_reply():
-        raise SimulationError(
-            f"no client returned a usable update in {settings.num_rounds} rounds."
-        )
+        raise SimulationError("no client returned a usable update in any round.")
     return result
 
 

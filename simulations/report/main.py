@@ -13,6 +13,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
+from fl_lowrank.compare.phrases import format_count
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
 
@@ -168,9 +169,10 @@ def _conclusion(summary: Summary, baseline: Summary | None) -> str:
         directions = " each"
     if summary.bytes_up < dense:
         traffic += f" (plain Flower: {_short_megabytes(dense)}{directions})"
+    rounds = format_count(summary.num_rounds, "round")
     return (
         f"Final test {'loss' if summary.is_text else 'accuracy'}: {_quality(summary)} "
-        f"after {summary.num_rounds} rounds{reference}.\nTraffic: {traffic}."
+        f"after {rounds}{reference}.\nTraffic: {traffic}."
     )
 
 

@@ -167,7 +167,13 @@ def test_a_legend_stays_inside_a_narrow_picture(names, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_conclusion_reports_the_final_model(tmp_path: Path, capsys) -> None:
-    _write_run(tmp_path / "a" / "seed-0", [0.1, 0.2, 0.5, 0.95])
+@pytest.mark.parametrize(
+    ("accuracies", "expected"),
+    [([0.1, 0.2, 0.5, 0.95], "after 3 rounds."), ([0.1, 0.95], "after 1 round.")],
+)
+def test_the_conclusion_reports_the_final_model(
+    accuracies, expected, tmp_path: Path, capsys
+) -> None:
+    _write_run(tmp_path / "a" / "seed-0", accuracies)
     assert main([str(tmp_path)]) == 0
-    assert "95.0% after 3 rounds" in capsys.readouterr().out
+    assert f"95.0% {expected}" in capsys.readouterr().out

@@ -4,6 +4,9 @@
 ``pandas.read_csv`` only parses the file. ``--dataset`` also splits, standardizes and
 checks the samples. Each reader runs in a new process, and its peak RAM is counted on
 top of that of the imports. The fastest of several turns is shown.
+
+With the default options, ``--dataset`` peaks at 2.5 times the file's size, and with
+``--rows 200 --columns 20000`` at 4 times. The numbers have four decimals.
 """
 
 from __future__ import annotations

@@ -75,11 +75,13 @@ class InnerState:
     clipping norm), or a PyTorch module, optimizer or learning rate scheduler. Frozen
     parameters of a module, settings and functions are not saved: the resuming strategy
     provides them. Any other attribute is named in a warning on resume. A held strategy
-    is saved under the path that it had at the start.
+    is saved under the path that it had at the start. A tensor is restored on the CPU if
+    its device is not available.
 
     A custom loop writes its checkpoint within a round, and a resume repeats that round.
     The checkpoint then holds the attributes from before that round's call of
-    ``configure_train``, whose changes would otherwise apply twice.
+    ``configure_train``, whose changes would otherwise apply twice. The server
+    therefore keeps up to two copies of the saved attributes in RAM.
 
     Parameters
     ----------

@@ -75,7 +75,9 @@ def compare_app(
     A timeout counts only a client's own time, not its wait for the others. A late
     client is not interrupted, but its reply is dropped. The copy of the folder omits
     ``.git`` and virtual environments. If the main script's path is absolute or leads
-    out of the working directory, the scripts run in the main script's folder.
+    out of the working directory, the scripts run in the main script's folder. On
+    Windows without the right to create symbolic links, a shared folder is copied, and a
+    large ``../data`` is missing.
 
     Parameters
     ----------
@@ -104,7 +106,8 @@ def compare_app(
         Whether to add the noise control, which only rounds the updates to 16 bits.
     presets, uplinks, downlinks : sequence of str
         The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
-        each on its own. An app that compresses already also runs as it is.
+        each on its own. An app that compresses already also runs as it is, and keeps
+        its remaining settings in the other compressed runs.
     bandwidths : sequence of str
         Links for which the saved time is estimated: ``"5Mbit"``, or ``"5Mbit:20Mbit"``
         for uplink and downlink.
@@ -114,6 +117,7 @@ def compare_app(
         Whether ``"higher"`` or ``"lower"`` is better, for metrics with unusual names.
     share : sequence of str
         Paths in or next to the folder that all runs use in place, such as datasets.
+        With ``["."]``, the folder is not copied.
     out : path, optional
         A folder for the table, the JSON, the plots, and the log of each run.
 

@@ -8,9 +8,13 @@ seeds, because a single run's loss barely falls in some rounds, so that a tiny
 difference would count as a full round. The last columns are the CPU seconds, and the
 fraction of the clients' time that is not training.
 
-``--adapters`` trains LoRA adapters of the last two blocks instead, and ``--square``
-adds rows for LoRA-XS. The benchmark needs ``transformers`` and ``peft``. The image task
-reads CIFAR-10 from ``FL_LOWRANK_DATA``, or downloads it.
+``--adapters`` trains LoRA adapters of the last two blocks instead. ``--square 32`` adds
+rows for the smaller adapters of LoRA-XS, and ``--important 0.1`` for sending only some
+of the adapters' entries. Both methods save traffic, but can delay training by several
+rounds.
+
+The benchmark needs ``transformers`` and ``peft``. The image task reads CIFAR-10 from
+``FL_LOWRANK_DATA``, or downloads it.
 """
 
 from __future__ import annotations

@@ -316,7 +316,7 @@ def test_only_arrays_without_a_received_name_may_be_personal_ones(records, expec
 
 def test_personal_arrays_cannot_move_if_the_server_has_a_feedback_state():
     check_list([W, A, HEAD], [0, 1], [2], feedback="ef21")
-    with pytest.raises(InputError, match="With ef21"):
+    with pytest.raises(InputError, match="With a stateful method"):
         check_list([W, A, HEAD], [0, 2], [1], feedback="ef21")
 
 

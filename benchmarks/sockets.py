@@ -5,7 +5,8 @@ loopback interface, and trains models that are split into an increasing number o
 arrays. It counts the bytes and the HTTP requests of one exchange: the global model on
 the downlink and the update on the uplink, or the messages of two neighbours that mix
 their models. The SuperNode's background traffic and the client's registration are
-excluded. ``--trip 50`` adds 50 ms of round-trip latency.
+excluded. ``--trip 50`` adds 50 ms of round-trip latency. The way ``FedAvg`` is
+``uplink=None``, which differs from plain Flower only by cutting arrays above 256 KiB.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
@@ -19,7 +19,9 @@ from ..errors import log
 from ..protocol_versions import FIRST
 from .precision import MIN_MODEL_BYTES, START_RATIO
 from .reference_model import fingerprint, fingerprints
-from .target import Target
+
+if TYPE_CHECKING:  # clients import this module too, but need no part of the server
+    from .target import Target
 
 #: Of its ``get_parameters``, a client offers no smaller array, which may have so few
 #: possible values that its fingerprint reveals it.

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from statistics import median
+from typing import TYPE_CHECKING
 
 from ..compat.compressors import downgrade_downlink_spec
 from ..compressors import Budget, Waterfill
@@ -24,8 +25,10 @@ from ..plan.rules import Reason
 from ..plan.small_arrays import is_small
 from ..plan.values import compute_squared_norm
 from ..types import Compressor
-from .store import History
-from .target import Target
+
+if TYPE_CHECKING:  # clients import this module too, but need no part of the server
+    from .store import History
+    from .target import Target
 
 # An NMSE is a squared error, relative to the squared norm of what is sent.
 

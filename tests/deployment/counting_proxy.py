@@ -30,10 +30,10 @@ _QUEUE_SECONDS = 0.1
 
 
 def _create_socket(mbit: float) -> socket.socket:
-    """Return a socket whose peer, if limited to ``mbit``, has a real link's buffers.
+    """Return a socket whose peer, if limited to ``mbit``, notices the slow link.
 
-    With the loopback's large segments, the peer's send buffer would take megabytes at
-    once, and the peer would never notice that the link is slow.
+    With the loopback's large segments, the peer's send buffer would take several
+    megabytes at once. With these, it grows to about one.
     """
     end = socket.socket()
     if math.isfinite(mbit):

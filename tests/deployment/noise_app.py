@@ -16,8 +16,8 @@ server = ServerApp()
 
 
 def draw_noise(seed: int) -> np.ndarray:
-    """Return 30 arrays of 100 kB, which coalescing packs into one byte string."""
-    return np.random.default_rng(seed).standard_normal((30, 250, 100), dtype="f")
+    """Return 60 arrays of 100 kB, which coalescing packs into one byte string."""
+    return np.random.default_rng(seed).standard_normal((60, 250, 100), dtype="f")
 
 
 @client.train()
@@ -34,7 +34,7 @@ def main(grid: Grid, context: Context) -> None:
     inner = FedAvg(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=1)
     strategy = Compressed(inner, uplink="identity()", downlink=None)
     initial = ArrayRecord(list(draw_noise(0)))
-    result = strategy.start(grid, initial, num_rounds=1, timeout=300.0)
+    result = strategy.start(grid, initial, num_rounds=1, timeout=400.0)
     assert result.arrays, "no update has arrived"
     found = np.stack(result.arrays.to_numpy_ndarrays())
     np.testing.assert_allclose(found, draw_noise(0) + draw_noise(1), atol=1e-5)

@@ -267,6 +267,15 @@ def test_the_entries_of_an_earlier_releases_checkpoint_are_read() -> None:
     assert restored.round(1)["dropped"] == 2
 
 
+def test_a_correction_changes_every_total_alike() -> None:
+    ledger = Ledger([Entry(1, client, "up", "train", 40, 4000) for client in "ab"])
+    for size in 9000, 2000:
+        ledger.correct(MessageContext("a", 1, "train"), size)
+        assert [entry.dense_bytes for entry in ledger.entries] == [size, 4000]
+        assert ledger.round(1)["bytes_up_dense"] == size + 4000
+        assert ledger.count_traffic("up") == (80, size + 4000)
+
+
 def test_correcting_many_entries_takes_linear_work() -> None:
     clients = [TracedStr(f"partition-{i}") for i in range(2000)]
     ledger = Ledger([Entry(1, client, "up", "train", 40, 4000) for client in clients])

@@ -94,6 +94,13 @@ def test_an_installed_package_needs_nothing_else() -> None:
     assert plugins.needs("topk(k=9)") == ()
 
 
+@pytest.mark.usefixtures("installed")
+def test_a_request_finds_a_compressor_that_is_installed_but_not_loaded() -> None:
+    assert "peaks" not in COMPRESSORS
+    plugins.require(("peaks=my-package",))
+    assert "my_package" in sys.modules
+
+
 def decoded(message: bytes) -> list[float]:
     found: list[float] = fll.decode(fll.unpack(message)).tolist()
     return found

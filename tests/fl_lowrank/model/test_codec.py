@@ -287,11 +287,12 @@ def test_warm_start_carries_over_between_rounds() -> None:
     assert errors[-1] < 1.001 * best
 
 
-def test_state_is_kept_while_a_tensor_is_zero() -> None:
+@pytest.mark.parametrize("zeros", [("a", "a/b"), ("a",), ("a/b",)], ids=str)
+def test_state_is_kept_while_a_tensor_is_zero(zeros: tuple[str, ...]) -> None:
     update = update_of(dict.fromkeys(("a", "a/b", "c"), ((9, 8), F32)))
     codec = ModelCodec("*: powersgd(rank=1)")
     _, first = codec.encode(update, {}, RNG)
-    idle = {name: torch.zeros(9, 8) for name in ("a", "a/b")}
+    idle = {name: torch.zeros(9, 8) for name in zeros}
     _, second = codec.encode({**update, **idle}, first, RNG)
     assert second.keys() == first.keys() == {"a/right", "a/b/right", "c/right"}
     for name in idle:

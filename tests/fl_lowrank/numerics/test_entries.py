@@ -10,7 +10,12 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank.numerics.entries import largest, powers_of_two, topk_candidates
+from fl_lowrank.numerics.entries import (
+    largest,
+    narrowest_int_dtype,
+    powers_of_two,
+    topk_candidates,
+)
 
 
 def oracle(x: Tensor, k: int) -> Tensor:
@@ -81,3 +86,10 @@ def test_powers_of_two(parts: int) -> None:
     assert found[::parts].tolist() == [2.0**n for n in range(-1022, 1024)]
     beyond = torch.tensor([-(1 << 40), 1 << 40])
     assert powers_of_two(beyond, parts).tolist() == [0.0, math.inf]
+
+
+@pytest.mark.parametrize("bits", [8, 16, 32])
+def test_the_narrowest_dtype_holds_both_signs(bits: int) -> None:
+    most = 2 ** (bits - 1) - 1
+    assert narrowest_int_dtype(most).itemsize == bits // 8
+    assert narrowest_int_dtype(most + 1).itemsize == bits // 4

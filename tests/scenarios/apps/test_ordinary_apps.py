@@ -15,8 +15,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import Arrays, app_of, logged, record_of, train
 
-pytestmark = pytest.mark.ci
-
 SIZE = 600
 OPTIMA = np.random.default_rng(0).normal(size=(4, SIZE))
 ZEROS = np.zeros(SIZE)
@@ -56,6 +54,7 @@ def test_loop_may_overwrite_its_model_before_replies_arrive() -> None:
     assert relative_error(reply.content["arrays"]["w"].numpy(), OPTIMA[0]) < 0.02
 
 
+@pytest.mark.ci
 def test_site_with_nearly_all_data_is_not_rejected() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         rate = 0.5 if partition == 0 else 1e-5
@@ -65,6 +64,7 @@ def test_site_with_nearly_all_data_is_not_rejected() -> None:
     assert relative_error(fit(app, 3), OPTIMA[0] * 7 / 8) < 0.02
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wraps_grid", [False, True])
 def test_site_with_new_data_for_a_converged_model_is_not_rejected(
     wraps_grid: bool,
@@ -111,6 +111,7 @@ def test_a_random_walk_is_not_reported_as_an_error_floor() -> None:
     assert not any("error floor" in line for line in lines)
 
 
+@pytest.mark.ci
 def test_log_names_the_arrays_that_the_downlink_does_not_compress() -> None:
     """In split learning, messages with a model alternate with those with gradients."""
     random = np.random.default_rng(2)

@@ -13,8 +13,6 @@ from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
 from tests.support.small_runs import app_of, logged, record_of
 
-pytestmark = pytest.mark.ci
-
 FIRST, DIRECTION = np.random.default_rng(0).normal(size=(2, 100, 80)).astype("f4")
 SECOND, THIRD = FIRST + 0.01 * DIRECTION, FIRST + 0.02 * DIRECTION
 SMALL_RATE = 1e-5
@@ -49,6 +47,7 @@ class Sweep:
 
 @pytest.mark.parametrize("downlink", [None, True])
 @pytest.mark.parametrize("has_files", [False, True])
+@pytest.mark.quick_cases("False-None")
 def test_each_trial_starts_without_a_residual_or_a_warning(
     has_files, downlink, tmp_path
 ):
@@ -65,6 +64,7 @@ def test_each_trial_starts_without_a_residual_or_a_warning(
     "models",
     [[FIRST, FIRST], [FIRST, SECOND, THIRD, SECOND], [FIRST, SECOND, FIRST, FIRST]],
 )
+@pytest.mark.quick_cases("models2")
 def test_other_repetitions_keep_the_residual(models):
     sweep = Sweep()
     for model in models[:-1]:
@@ -72,6 +72,7 @@ def test_other_repetitions_keep_the_residual(models):
     assert sweep.delivers_residual(models[-1])
 
 
+@pytest.mark.ci
 def test_an_evaluation_of_the_first_model_keeps_the_residual():
     sweep = Sweep()
     sweep.send(FIRST)
@@ -80,6 +81,7 @@ def test_an_evaluation_of_the_first_model_keeps_the_residual():
     assert sweep.delivers_residual(THIRD)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [Fault(request=()), Fault(reply=())])
 def test_a_lost_message_does_not_bring_the_residual_back(fault):
     sweep = Sweep()
@@ -90,6 +92,7 @@ def test_a_lost_message_does_not_bring_the_residual_back(fault):
     assert not sweep.delivers_residual(THIRD)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
 def test_only_ef_starts_trials_also_after_a_resume(feedback):
     state = create_server_state(named(feedback), None, None)
@@ -100,6 +103,7 @@ def test_only_ef_starts_trials_also_after_a_resume(feedback):
     assert (state.open_request("a").applied == NEW_TRIAL) == (feedback == "ef")
 
 
+@pytest.mark.ci
 def test_an_older_checkpoint_has_no_first_model():
     stored = ServerFeedbackState(named("ef")).state_dict()
     del stored["trials"]

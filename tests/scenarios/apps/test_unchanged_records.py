@@ -143,6 +143,22 @@ def test_an_app_may_reply_with_the_state_of_its_context():
     assert states == [[], ["w"]]
 
 
+def test_no_two_replies_share_an_array():
+    """A loop may assign to the data of a reply's array, for example to clip it."""
+    app = app_of(lambda arrays, client: arrays | take_step(arrays, client))
+    grid = CompressedGrid(LoopbackGrid(app, 2), personal="head")
+    model = record_of(w=WEIGHTS, frozen=WEIGHTS[::-1], head=WEIGHTS[:4])
+    content = RecordDict({"arrays": model})
+    messages = [Message(content, node, "train") for node in grid.get_node_ids()]
+    first, second = (m.content["arrays"] for m in grid.send_and_receive(messages))
+    expected = take_snapshot(model)
+    for name in model:
+        first[name].data = record_of(w=0 * first[name].numpy())["w"].data
+        assert not first[name].numpy().any()
+        assert second[name].numpy().any()
+    assert take_snapshot(model) == expected
+
+
 @pytest.mark.parametrize("style", ["waiting", "polling"])
 def test_a_second_message_holds_what_the_first_held(style):
     received = []

@@ -118,6 +118,18 @@ def test_a_slow_upload_does_not_delay_other_replies(link: SuperLink) -> None:
     assert {*link.pulled.values()} == {1}  # no part is downloaded twice
 
 
+def test_a_prefetched_reply_is_returned_once(link: SuperLink) -> None:
+    grid = connect(link)
+    for value, request in enumerate(["first", "second", "given up"]):
+        link.start_upload(request, value)
+    grid.prefetch_replies(["first", "second", "given up"])
+    grid.give_up(["given up"])
+    assert values(grid.pull_messages(["second", "second"])) == [1.0]
+    link.PullMessages = lambda _: runtime.PullAppMessagesResponse()
+    assert values(grid.pull_messages(["first", "second", "given up"])) == [0.0]
+    assert grid.pull_messages(["first"]) == []
+
+
 def test_a_small_reply_is_returned_by_the_same_poll(
     link: SuperLink, monkeypatch: pytest.MonkeyPatch
 ) -> None:

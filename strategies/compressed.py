@@ -271,7 +271,7 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         mod or with ``CompressedClient``. Simulations of the Message API always
         register, and the log says so.
     replays : bool or str
-        Whether the downlink may pass a client through models that it was not sent,
+        Whether a client may catch up through models that the app did not send to it,
         which saves server time if many clients miss rounds. ``True`` declares that
         every client, including later ones, may see every model that the server sends;
         never use it with group or personal models. ``False`` also hides the rounds that

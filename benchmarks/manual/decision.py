@@ -11,7 +11,7 @@ from .links import format_link
 from .results import TIMES, Results, format_table
 
 _link = partial(format_link, docs="../")
-_HEADINGS = "Model and weights", "Clients", "Link", "Less traffic", "Time"
+_HEADINGS = "Model and number of weights", "Clients", "Link", "Less traffic", "Time"
 _UNLIMITED = "no limit"
 #: The clients of the tasks of `training` that train one MLP in fleets of three sizes.
 _FLEETS = {
@@ -101,7 +101,7 @@ def summarize_break_even(results: Mapping[str, Results]) -> str:
         f"about {speed:.0f} Mbit/s.\n"
         "- **Your model is small, and your app does not use PyTorch.** A SuperNode "
         "then [imports PyTorch](limits.md#costs) for each message with a model. At "
-        f"{_EXAMPLE_MBIT} Mbit/s, we estimate that rounds get shorter from about "
-        f"{millions:.1f} million float32 weights. That size grows at least in "
+        f"{_EXAMPLE_MBIT} Mbit/s, we estimate that rounds get shorter only above about "
+        f"{millions:.1f} million float32 weights. That threshold grows at least in "
         "proportion to the bandwidth.\n"
     )

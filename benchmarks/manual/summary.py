@@ -304,7 +304,8 @@ def summarize_main_costs(results: Mapping[str, Results]) -> str:
     return (
         f"- The default's {_link('worst measured loss', _LOSSES)} is "
         f"**{worst:.2f} points**, on a synthetic table with unscaled columns.\n"
-        f"- With brief local training, a run takes **{brief} times** the uncompressed "
+        "- With small models and brief local training, "
+        f"a run takes **{brief} times** the uncompressed "
         f"{_link('CPU time', 'accuracy-and-traffic')}; the CIFAR-10 run above "
         f"takes {cnn:.1f} times as long.\n"
     )

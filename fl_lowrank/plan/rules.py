@@ -144,8 +144,8 @@ class Reason(StrEnum):
         "new",
         Mode.EXACT,
         "was not sent to the client: a sum, a gradient, prototypes, soft labels",
-        "if the server sums it, a rule for its name followed by * in uplink= "
-        "compresses it",
+        "if the server sums it, a rule in uplink= whose pattern is its name with a "
+        "trailing * compresses it",
         up=lambda a: a.is_new and not a.is_named,
     )
     INFINITE = Rule(
@@ -186,7 +186,7 @@ class Reason(StrEnum):
         "harmful-rule",
         Mode.COMPRESSED,
         "is named by a rule of uplink= that does harm: the array does not depend on "
-        "the received model, is masked, or becomes negative when compressed",
+        "the received model, is masked for secure aggregation, or would turn negative",
         "exact=[...] sends it losslessly",
         up=lambda a: (
             a.is_named and (a.is_recomputed or a.is_masked or values.loses_its_sign(a))
@@ -358,7 +358,7 @@ class Reason(StrEnum):
         "decayed",
         Mode.COMPRESSED,
         "has many small entries only because unused weights collapse under Adam's "
-        "weight decay, and so is not uneven",
+        "weight decay, and so needs no relative precision",
         up=lambda a: (
             a.has_error_target and a.receiver.supports(KEPT) and _has_decayed(a)
         ),
@@ -448,8 +448,8 @@ class Reason(StrEnum):
     LONG_ABSENCE = Rule(
         "long-absence",
         Mode.COMPRESSED,
-        "comes from a client that may never deliver its residual: it has no state, or "
-        "it or most sampled clients have not trained for over ten rounds",
+        "comes from a client that may never deliver its residual: the client has no "
+        "state, or this client or most sampled ones last trained over ten rounds ago",
         "sample each client more often and keep its state, or pass a spec string as "
         "uplink=",
         is_expected=True,
@@ -549,7 +549,7 @@ class Reason(StrEnum):
     OVERHEAD = Rule(
         "overhead",
         Mode.EXACT,
-        "stands for headers, optimizer moments and rejected replies",
+        "is a placeholder for headers, optimizer moments and rejected replies",
         is_expected=True,
     )
 

@@ -32,9 +32,8 @@ the full descriptions, as does `help(Compressed)`. For advice, see
 [Choosing the compression](../guide/tuning.md).
 
 Two arguments can weaken privacy without a warning. Omit `linear=True` if your app adds
-its own noise, since the noisy BatchNorm statistics would be replaced by their exact
-mean. Never set [`replays=True`](../guide/concepts.md#replays) with group or personal
-models.
+its own privacy noise, since BatchNorm's statistics would lose that noise. Never set
+[`replays=True`](../guide/concepts.md#replays) with group or personal models.
 """
 _PRESET_ROWS = "".join(
     f'| `preset="{name}"` | `{uplink}` | `{downlink}` |\n'
@@ -43,13 +42,14 @@ _PRESET_ROWS = "".join(
 _DEFAULTS = f"""\
 ## Default compressors
 
-`"auto"` stands for these spec strings, and for [their
-protections](presets.md).
+`"auto"` stands for these spec strings, which a preset [adapts to your app](presets.md).
+[`Waterfill`](core.rst#fl_lowrank.Waterfill) explains their parameters: `overall=` and
+`updates=` set the quantization step.
 
 | Case | Uplink | Downlink |
 |---|---|---|
 {_PRESET_ROWS}\
-| the first two with a server optimizer | `{defaults.MOMENTUM_UPLINK}` | \
+| `default` or `compact`, with a server optimizer | `{defaults.MOMENTUM_UPLINK}` | \
 `{defaults.MOMENTUM_DOWNLINK}` |
 """
 _ENVIRONMENT = """\

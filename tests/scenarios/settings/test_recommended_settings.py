@@ -186,7 +186,7 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
     (
         adds_an_array,
         SPARSE,
-        "a rule for its name followed by * in uplink= compresses it",
+        "a rule in uplink= whose pattern is its name with a trailing * compresses it",
         {"uplink": f"more*: topk(fraction=0.01); {SPARSE}"},
     ),
     (

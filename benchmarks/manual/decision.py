@@ -11,7 +11,13 @@ from .links import format_link
 from .results import TIMES, Results, format_table
 
 _link = partial(format_link, docs="../")
-_HEADINGS = "Model and number of weights", "Clients", "Link", "Less traffic", "Time"
+_HEADINGS = (
+    "Model and number of weights",
+    "Clients",
+    "Link",
+    "Less traffic",
+    "Time per round",
+)
 _UNLIMITED = "no limit"
 #: The clients of the tasks of `training` that train one MLP in fleets of three sizes.
 _FLEETS = {
@@ -26,7 +32,7 @@ _EXAMPLE_MBIT = 10
 def _format_deployed(ratio: float, plain: float, compressed: float) -> list[str]:
     """Format the total ratio, and a round's seconds with and without compression."""
     spec = ".1f" if plain < 10.0 else ".0f"
-    seconds = f"{compressed:{spec}} s per round instead of {plain:{spec}} s"
+    seconds = f"{compressed:{spec}} s instead of {plain:{spec}} s"
     return [f"{ratio:.0f}{TIMES}", seconds]
 
 
@@ -46,10 +52,14 @@ def _describe_small_models(runs: Results) -> Iterator[list[str]]:
 
 
 def _describe_slow_links(runs: Results) -> Iterator[list[str]]:
-    model = _link("CNN, 1.5 million", "slow-links")
-    for up, down in deployment.LINKS:
+    for name, up, down in deployment.LINKS:
+        model = _link(deployment.MODEL_TITLES[name], "slow-links")
         link = f"{up} Mbit/s" if up == down else f"{up} Mbit/s up, {down} down"
-        yield [model, "2", link, *_compare_rounds(runs, mbit_up=up)]
+        (plain, *plain_sizes), (compressed, *sizes) = (
+            deployment.read_round(runs, up, compressed=x) for x in (False, True)
+        )
+        ratio = sum(plain_sizes) / sum(sizes)
+        yield [model, "2", link, *_format_deployed(ratio, plain, compressed)]
 
 
 def _describe_large_model(runs: Results) -> Iterator[list[str]]:

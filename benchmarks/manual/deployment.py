@@ -2,26 +2,35 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
+from unittest.mock import patch
+
+import numpy as np
 
 from fl_lowrank.defaults import AUTO
+from fl_lowrank.flower.chunks import CHUNK_VARIABLE, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES
+from simulations.data import load_dataset
 from simulations.runner.app_folder import copy_app
+from tests.deployment.certificates import create_tls_options
 from tests.deployment.counting_proxy import Link
 from tests.deployment.federation import Federation
 
 from .. import sockets
 from .results import Benchmark, Figures, Results, format_table, pair_runs
 
-#: Mbit/s of the uplink and the downlink.
-LINKS = [(5, 20), (100, 100)]
+#: The model of each pair of rows, and the Mbit/s of its uplink and downlink.
+LINKS = [("cnn", 5, 20), ("cnn", 100, 100), ("resnet18", 1, 1)]
+#: Each model's name and number of weights.
+MODEL_TITLES = {"cnn": "CNN, 1.5 million", "resnet18": "ResNet-18, 11 million"}
 _TRIP_SECONDS = 0.04
+_TRAIN_SAMPLES, _TEST_SAMPLES = 2000, 100
 _CONFIG = {
-    **{"dataset": "fashion-mnist", "model": "cnn", "train-samples": 2000, "lr": 0.05},
-    **{"local-steps": 20, "batch-size": 32, "fraction-evaluate": 0.0},
-    **{"num-rounds": 4, "evaluate-every": 4},
+    **{"lr": 0.05, "local-steps": 20, "batch-size": 32, "fraction-evaluate": 0.0},
+    **{"num-rounds": 4, "evaluate-every": 4, "timeout": 3600.0},
 }
 _NUM_ARRAYS = 122
 _WAYS = {
@@ -31,38 +40,96 @@ _WAYS = {
 }
 
 
-def measure_rounds(mbit_up: int, mbit_down: int, *, compressed: bool) -> Figures:
-    """Return the median seconds and the mean bytes per client of rounds 2 to 4."""
-    config = _CONFIG | {"uplink": AUTO if compressed else "none"}
+def measure_rounds(
+    model: str, mbit_up: int, mbit_down: int, *, compressed: bool
+) -> Figures:
+    """Return the seconds and one client's bytes of round 1, and of the later rounds.
+
+    Plain Flower completes no round of ResNet-18 with its own chunk size, so it gets
+    small chunks there. It then runs a single round, since its rounds are all alike.
+    """
+    config = _CONFIG | {"model": model, "uplink": AUTO if compressed else "none"}
+    environment = {}
+    if not compressed:  # with the variable, the wrappers leave the chunks to Flower
+        environment[CHUNK_VARIABLE] = str(MAX_CHUNK_BYTES)
+        if model == "resnet18":
+            environment[CHUNK_VARIABLE] = str(MIN_CHUNK_BYTES)
+            config["num-rounds"] = 1
     link = Link(_TRIP_SECONDS, mbit_up, mbit_down)
-    with tempfile.TemporaryDirectory() as folder:
-        with Federation(Path(folder), 2, network=link, num_cold_nodes=2) as federation:
+    with tempfile.TemporaryDirectory() as name, patch.dict(os.environ, environment):
+        folder = Path(name)
+        config["dataset"] = str(_write_dataset(folder / "fashion.npz"))
+        tls = create_tls_options(folder)
+        with Federation(folder, 2, network=link, num_cold_nodes=2, **tls) as federation:
             federation.start_nodes()
-            federation.start_run(copy_app(Path(folder, "app")), config)
+            federation.start_run(copy_app(folder / "app"), config)
             federation.wait_for_round(1)
             relay = federation.nodes[0].relay
-            before = relay.traffic()
+            first = relay.traffic()
             if federation.wait_for_end() != "finished:completed":
                 raise RuntimeError(federation.read_log())
-            sent = relay.traffic().since(before)
-        rounds = federation.results.read_rounds()[2:]
-    sizes = {"up": sent.up / len(rounds), "down": sent.down / len(rounds)}
-    return {"seconds": median(entry["seconds"] for entry in rounds), **sizes}
+            sent = relay.traffic().since(first)
+        rounds = federation.results.read_rounds()[1:]
+        if any(entry["num_replies"] != 2 for entry in rounds):
+            raise RuntimeError(f"an update was lost:\n{federation.read_log()}")
+    seconds, *later = (entry["seconds"] for entry in rounds)
+    figures = {"first seconds": seconds, "first up": first.up, "first down": first.down}
+    figures["num_rounds"] = len(rounds)
+    if later:
+        sizes = {"up": sent.up / len(later), "down": sent.down / len(later)}
+        figures |= {"seconds": median(later), **sizes}
+    return figures
+
+
+def _write_dataset(path: Path) -> Path:
+    """Write a part of Fashion-MNIST, whose evaluation adds little to a round."""
+    data = load_dataset("fashion-mnist", _TRAIN_SAMPLES)
+    np.savez(
+        path,
+        x_train=data.train_x.numpy(),
+        y_train=data.train_y.numpy(),
+        x_test=data.test_x[:_TEST_SAMPLES].numpy(),
+        y_test=data.test_y[:_TEST_SAMPLES].numpy(),
+    )
+    return path
+
+
+def read_round(
+    results: Results, mbit_up: int, *, compressed: bool, is_first: bool = False
+) -> list[float]:
+    """Return the seconds, and the bytes up and down, of round 1 or of a later round.
+
+    Plain Flower's single round stands for the later ones too. Those would not download
+    the app's bundle, but only the model, which has the size of the upload.
+    """
+    settings = {"mbit_up": mbit_up, "compressed": compressed}
+    figures = "seconds", "up", "down"
+    if is_first:
+        figures = "first seconds", "first up", "first down"
+    elif results.average("num_rounds", **settings) == 1:
+        figures = "first seconds", "first up", "first up"
+    return [results.average(figure, **settings) for figure in figures]
 
 
 def tabulate_rounds(results: Results) -> str:
     """Return two rows per link."""
     rows = []
-    for up, down in LINKS:
+    for model, up, down in LINKS:
         for flag in (False, True):
-            seconds, *sizes = (
-                results.average(figure, mbit_up=up, compressed=flag)
-                for figure in ("seconds", "up", "down")
-            )
-            labels = ("", "defaults") if flag else (f"{up} / {down}", "plain Flower")
-            rows.append((*labels, f"{seconds:.1f}", *(f"{x / 1e6:.2f}" for x in sizes)))
-    headings = "Mbit/s up / down", "Messages", "Seconds per round"
-    return format_table((*headings, "Uplink MB", "Downlink MB"), rows)
+            labels = MODEL_TITLES[model], f"{up} / {down}", "plain Flower"
+            row = ["", "", "defaults"] if flag else list(labels)
+            has_later = results.average("num_rounds", mbit_up=up, compressed=flag) > 1
+            for is_first in (True, False) if has_later else (True,):
+                seconds, *sizes = read_round(
+                    results, up, compressed=flag, is_first=is_first
+                )
+                row += [f"{seconds:.0f}", " / ".join(f"{x / 1e6:.2f}" for x in sizes)]
+            rows.append(row if has_later else [*row, "not run", ""])
+    headings = (
+        *("Model and weights", "Mbit/s up / down", "Messages"),
+        *("Round 1: seconds", "MB up / down", "Later rounds: seconds", "MB up / down"),
+    )
+    return format_table(headings, rows)
 
 
 def measure_overhead(num_arrays: int) -> Figures:
@@ -100,7 +167,7 @@ def tabulate_overhead(results: Results) -> str:
 
 SLOW_LINKS = Benchmark(
     measure_rounds,
-    pair_runs({"mbit_up": up, "mbit_down": down} for up, down in LINKS),
+    pair_runs({"model": x, "mbit_up": up, "mbit_down": down} for x, up, down in LINKS),
     tabulate_rounds,
     needs_idle_machine=True,
 )

@@ -281,12 +281,16 @@ def summarize_default(results: Mapping[str, Results]) -> str:
 
 def summarize_round_times(results: Mapping[str, Results]) -> str:
     """Return the README's sentence on a round's duration on the slowest link."""
-    up, down = min(deployment.LINKS)
-    plain, own = results["slow-links"].select("seconds", mbit_up=up)
+    mbit = next(up for model, up, _ in deployment.LINKS if model == "resnet18")
+    read_round = partial(deployment.read_round, results["slow-links"], mbit)
+    plain, *_ = read_round(compressed=False)
+    first, *_ = read_round(compressed=True, is_first=True)
+    later, *_ = read_round(compressed=True)
     return (
-        f"At {up}/{down} Mbit/s (up/down), a CNN's "
-        f"{_link('deployed round', 'slow-links')} took **{own:.0f} s instead of "
-        f"{plain:.0f} s** in one run. On fast links, small models take longer.\n"
+        f"At {mbit} Mbit/s with TLS, a {_link('deployed round', 'slow-links')} of "
+        f"ResNet-18 took **{later:.0f} s instead of {plain:.0f} s** in one run, and "
+        f"the first round {first:.0f} s. Without a smaller chunk size, plain Flower "
+        "completes no round there. On fast links, small models take longer.\n"
     )
 
 

@@ -36,5 +36,7 @@ def test_the_ledger_estimates_socket_traffic_for_few_and_many_arrays(
     for case, found in zip(cases, measured, strict=True):
         print(case, found)
         check_estimate(case, found)
-    assert measured[0].num_requests == 10
-    assert measured[0].up - measured[0].ledger["bytes_up"] < 11_000  # overhead
+    # The first model takes 1.1 MB: an ArrayRecord, an Array and five chunks. That is
+    # six requests more than one ConfigRecord, and each costs the uplink 931 bytes.
+    assert measured[0].num_requests == 10 + 6
+    assert measured[0].up - measured[0].ledger["bytes_up"] < 11_000 + 6 * 931

@@ -66,6 +66,7 @@ RELEASES = {
     "42b44e6": ["message", "legacy"],
     "6bbe198": ["message", "legacy"],
     "081dfb6": ["message", "legacy"],
+    "bf2461b": ["message", "legacy"],
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
@@ -218,6 +219,8 @@ def test_old_and_new_releases_train_together(
         mark_case("6bbe198", "message", 50_000),
         mark_case("081dfb6", "legacy", None),
         mark_case("081dfb6", "message", 50_000),
+        mark_case("bf2461b", "legacy", None),
+        mark_case("bf2461b", "message", 50_000),
     ],
     indirect=["old"],
 )

@@ -13,8 +13,9 @@ from flwr.app import DEFAULT_TTL, Context, Error, Message, Metadata
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from fl_lowrank.flower.coalescing import estimate_socket_bytes, find_tied_arrays
+from fl_lowrank.flower.coalescing import find_tied_arrays
 from fl_lowrank.flower.internals import ErrorCode
+from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.channel import Packet
 from fl_lowrank.tools.testing.grid import synchronized

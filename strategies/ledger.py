@@ -14,7 +14,8 @@ from flwr.app import Message, MetricRecord
 
 from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.checkpoints import LEDGER_DEFAULTS
-from fl_lowrank.flower.coalescing import estimate_socket_bytes, unique_array_data
+from fl_lowrank.flower.coalescing import unique_array_data
+from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import REASONS, Mode, Reason

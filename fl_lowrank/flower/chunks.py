@@ -37,14 +37,17 @@ _CHUNKS_PER_MESSAGE = 64
 _STEP_BYTES = 4096
 
 
+def read_chunk_variable() -> int | None:
+    """Return the chunk size that the user has set, if any."""
+    return int(os.environ[CHUNK_VARIABLE]) if CHUNK_VARIABLE in os.environ else None
+
+
 def find_fixed_chunk_size() -> int | None:
     """Return Flower's chunk size if messages must keep it, and None if they are cut.
 
     Messages keep the size if the user has set it, or if Flower offers no way to cut.
     """
-    if CHUNK_VARIABLE in os.environ:
-        return int(os.environ[CHUNK_VARIABLE])
-    return None if can_set_chunks() else MAX_CHUNK_BYTES
+    return read_chunk_variable() or (None if can_set_chunks() else MAX_CHUNK_BYTES)
 
 
 def compute_chunk_size(message_bytes: int) -> int:

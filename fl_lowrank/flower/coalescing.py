@@ -30,22 +30,15 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterator, Mapping
-from itertools import chain
-from typing import Any, Literal, NamedTuple, TypeAlias
+from collections.abc import Mapping
+from typing import Any, NamedTuple, TypeAlias
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ..codecs.numbers import write_varint
 from ..errors import WireError
 from ..wire.framing import Reader, open_sealed, seal
-from .chunks import (
-    MAX_CHUNK_BYTES,
-    MIN_CHUNK_BYTES,
-    compute_chunk_size,
-    find_fixed_chunk_size,
-)
-from .internals import NUMPY
+from .chunks import MIN_CHUNK_BYTES, find_fixed_chunk_size
 
 #: Name of the ConfigRecord that marks a coalesced message, and of the index inside it.
 KEY = "fl-lowrank/coalesced"
@@ -62,11 +55,6 @@ _MAX_TEXT = 1 << 20
 NPY_HEADER_BYTES = 128
 
 _CONFIG, _METRICS, _ARRAYS, _PACKED = "c", "m", "a", "p"
-
-# Sizes of Flower's objects in bytes, as measured with Flower 1.41.
-_LINK = 137  # an object's name and ID in its parent
-_ENTRY = 8  # overhead of one entry in a record
-_PACKED_HEAD = 3  # an array's name and ``.npy`` header after packing
 
 Record: TypeAlias = ArrayRecord | ConfigRecord | MetricRecord
 
@@ -87,11 +75,14 @@ class _Packed(NamedTuple):
 Shared: TypeAlias = dict[int, _Packed]
 
 
-class _Placer:
-    """Chooses the places of one message's packed arrays, in their order."""
+class Placer:
+    """Chooses the places of one message's packed arrays, in their order.
 
-    def __init__(self) -> None:
-        self._limit = min(find_fixed_chunk_size() or MIN_CHUNK_BYTES, LARGE)
+    ``fixed_chunk_size`` is None if the chunk size depends on the message.
+    """
+
+    def __init__(self, fixed_chunk_size: int | None) -> None:
+        self._limit = min(fixed_chunk_size or MIN_CHUNK_BYTES, LARGE)
         self._room = self._limit  # in the message's own ConfigRecord
 
     def fits_config(self, size: int) -> bool:
@@ -123,7 +114,7 @@ def coalesce(
     """
     shared = {} if shared is None else shared
     records, own, singles = [], dict[str, Any](), dict[str, Record]()
-    placer = _Placer()
+    placer = Placer(find_fixed_chunk_size())
     for i, (name, record) in enumerate(content.items()):
         if not isinstance(record, ArrayRecord):
             kind = _METRICS if isinstance(record, MetricRecord) else _CONFIG
@@ -287,14 +278,14 @@ def unpack(data: object) -> ArrayRecord:
         raise _invalid_message(error) from error
 
 
-def _has_large_arrays(record: ArrayRecord) -> bool:
+def has_large_arrays(record: ArrayRecord) -> bool:
     """Return whether copying a record's arrays costs more than their requests do."""
     return sum(len(x.data) for x in record.values()) > LARGE * max(len(record), 1)
 
 
-def _pack_if_useful(record: ArrayRecord, placer: _Placer, *, tied: bool) -> _Packed:
+def _pack_if_useful(record: ArrayRecord, placer: Placer, *, tied: bool) -> _Packed:
     """Pack an ArrayRecord, unless its arrays are large or too many."""
-    data = None if _has_large_arrays(record) else pack(record, tied=tied)
+    data = None if has_large_arrays(record) else pack(record, tied=tied)
     if data is None:
         return _Packed(record, None, record)
     if placer.fits_config(len(data)):
@@ -340,127 +331,3 @@ def _invalid_message(error: Exception) -> WireError:
     return WireError(
         f"coalesced message: invalid content ({error!r}); it may have been corrupted"
     )
-
-
-class SocketBytes(NamedTuple):
-    """Bytes that one message causes in each direction, including HTTP headers."""
-
-    up: int
-    down: int
-
-
-def estimate_socket_bytes(
-    content: RecordDict | None,
-    direction: Literal["up", "down"],
-    *,
-    coalesced: bool = False,
-    is_plain: bool = False,
-) -> SocketBytes:
-    """Estimate the bytes that a message causes on a deployed client's socket.
-
-    Parameters
-    ----------
-    content : RecordDict, optional
-        Content before coalescing; None for an error reply.
-    direction : str
-        ``down`` to the client, or ``up`` from the client.
-    coalesced : bool
-        Whether the message is sent coalesced.
-    is_plain : bool
-        Whether plain Flower sends the message, in its chunks of 5 MiB.
-    """
-    sizes = [150]
-    if content is not None:
-        sizes += _list_object_sizes(content, coalesced=coalesced, is_plain=is_plain)
-    return _add_requests(sizes, direction)
-
-
-def estimate_plain_overhead(
-    array_sizes: Mapping[str, int], num_records: int, direction: Literal["up", "down"]
-) -> int:
-    """Estimate what plain Flower adds to a message's data, in both directions."""
-    sizes = [150, 20 + num_records * (_LINK + _ENTRY), *[25] * num_records]
-    for name, size in array_sizes.items():
-        sizes[1] += _LINK + len(name)
-        if size:  # equal arrays are sent once
-            sizes += _array_object_sizes(NPY_HEADER_BYTES + size, MAX_CHUNK_BYTES)
-    return sum(_add_requests(sizes, direction)) - sum(array_sizes.values())
-
-
-def _add_requests(sizes: list[int], direction: Literal["up", "down"]) -> SocketBytes:
-    """Return the bytes of the HTTP requests that carry objects of these sizes."""
-    num_objects, total = len(sizes), sum(sizes)
-    if direction == "down":  # the client polls, downloads each object, and confirms
-        return SocketBytes(1800 + 931 * num_objects, 500 + 198 * num_objects + total)
-    return SocketBytes(1068 + 1043 * num_objects + total, 240 + 196 * num_objects)
-
-
-def _list_object_sizes(
-    content: RecordDict, *, coalesced: bool, is_plain: bool
-) -> list[int]:
-    """Return the size of each object that Flower creates for a message's content.
-
-    ``content`` is always the content before coalescing.
-    """
-    objects, arrays = list[int](), list[int]()
-    own, singles = 25, list[str]()  # size of its ConfigRecord, names of other objects
-    placer = _Placer()
-    for i, (name, record) in enumerate(content.items()):
-        own += len(name) + 10  # in the list of records
-        if not isinstance(record, ArrayRecord):
-            size = _estimate_values(record)
-            if coalesced:
-                own += size
-                continue
-            objects.append(25 + size)
-        elif not coalesced or _has_large_arrays(record):
-            objects.append(_parent_size(*record))
-            arrays += map(len, unique_array_data(record))
-        else:
-            size = _estimate_packed(record)
-            if placer.take_room(size):
-                own += size
-                continue
-            if placer.fits_config(size):
-                objects.append(25 + size)
-            else:
-                objects.append(_parent_size(""))
-                arrays.append(size)
-        singles.append(str(i) if coalesced else name)
-    if coalesced:
-        objects.append(own + len(KEY))
-        singles.append(KEY)
-    chunk_size = MAX_CHUNK_BYTES
-    if not is_plain:
-        chunk_size = find_fixed_chunk_size() or compute_chunk_size(sum(arrays))
-    for size in arrays:
-        objects += _array_object_sizes(size, chunk_size)
-    return [*objects, _parent_size(*singles)]
-
-
-def _estimate_values(record: ConfigRecord | MetricRecord) -> int:
-    """Return the bytes of a record's keys and values."""
-    lists = (x if isinstance(x, list) else [x] for x in record.values())
-    values = chain.from_iterable(lists)
-    size = sum(len(x) if isinstance(x, str | bytes) else 8 for x in values)
-    return size + sum(len(key) + _ENTRY for key in record)
-
-
-def _estimate_packed(record: ArrayRecord) -> int:
-    """Return the bytes that `pack` writes, without packing."""
-    num_heads = sum(array.stype == NUMPY for array in record.values())
-    size = 105 + sum(map(len, unique_array_data(record)))
-    return size - num_heads * (NPY_HEADER_BYTES - _PACKED_HEAD)
-
-
-def _array_object_sizes(size: int, chunk_size: int) -> Iterator[int]:
-    """Yield the sizes of an array's objects: the Array, then its chunks."""
-    pieces = -(-size // chunk_size)
-    yield 100 + 68 * pieces
-    for i in range(pieces):
-        yield 20 + min(size - i * chunk_size, chunk_size)
-
-
-def _parent_size(*names: str) -> int:
-    """Return the size of an object that only refers to child objects."""
-    return 20 + sum(_LINK + len(name) for name in names)

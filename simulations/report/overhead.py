@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import get_args
 
-from fl_lowrank.flower.coalescing import estimate_plain_overhead
+from fl_lowrank.flower.socket_bytes import estimate_plain_overhead
 from fl_lowrank.strategies.ledger import Direction
 
 from .summary import FLOAT32_BYTES, Summary

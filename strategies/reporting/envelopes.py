@@ -13,7 +13,8 @@ from typing import Literal, TypeAlias
 
 from flwr.app import ArrayRecord, RecordDict
 
-from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES, estimate_plain_overhead
+from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
+from fl_lowrank.flower.socket_bytes import estimate_plain_overhead
 from fl_lowrank.wire.requests import REQUEST_KEY
 
 from .value_sizes import measure_value

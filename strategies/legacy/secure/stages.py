@@ -19,9 +19,9 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.common import FitRes, Parameters
 
 from fl_lowrank.errors import SettingError, WireError
-from fl_lowrank.flower.coalescing import estimate_socket_bytes
 from fl_lowrank.flower.conversions import views_of
 from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
 from fl_lowrank.plan.causes import Cause

@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
+from fl_lowrank.flower import internals
 from fl_lowrank.flower.chunks import cut_into_chunks
-from fl_lowrank.flower.coalescing import coalesce, estimate_socket_bytes
+from fl_lowrank.flower.coalescing import coalesce
+from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
 from fl_lowrank.tools.testing.transport import become_server
 from tests.support.flower_objects import list_object_sizes
 
@@ -54,3 +56,11 @@ def test_records_that_no_longer_fit_one_config_are_counted() -> None:
     found = estimate_socket_bytes(content, "up", coalesced=True)
     num_objects = (found.down - estimate_socket_bytes(None, "up").down) / 196
     assert num_objects == len(list_sent_sizes(content, "coalesced")) == 2 + 5
+
+
+def test_the_estimate_does_not_depend_on_flowers_chunk_cache(monkeypatch) -> None:
+    """A simulation cuts no message, so it must not warn that it cannot cut."""
+    content = RecordDict({"arrays": ArrayRecord([np.zeros(100_000, "f4")])})
+    expected = estimate_socket_bytes(content, "down", coalesced=True)
+    monkeypatch.setattr(internals, "_CHUNK_CACHE", "_former_cache")
+    assert estimate_socket_bytes(content, "down", coalesced=True) == expected

@@ -217,7 +217,7 @@ def _read_settings(request: Request) -> UplinkSettings:
     """Return what a request allows the plans of its reply to do."""
     codec = ModelCodec(request.codec)
     shared = codec.shared_compressor
-    has_share = feedbacks.named(request.feedback).has_share
+    is_stateful = feedbacks.named(request.feedback).has_share
     settings = UplinkSettings(
         Patterns(
             request.exact,
@@ -227,15 +227,15 @@ def _read_settings(request: Request) -> UplinkSettings:
         ),
         has_error_target=shared is not None and shared.nmse is not None,
         target_bytes=shared.asked_bytes if shared else lambda _: 0.0,
-        keeps_updates=has_share,
-        is_summed=has_share
+        keeps_updates=is_stateful,
+        is_summed=is_stateful
         and not (request.needs_individual_update or request.zero_step),
         shows_replies=request.needs_individual_update and not request.is_averaged,
         receiver=request.server,
         # A strategy that does not weight the replies itself gets the mean model.
         allows_deltas=request.needs_individual_update
-        and not (has_share or request.zero_step),
-        allows_renaming=not has_share,
+        and not (is_stateful or request.zero_step),
+        allows_renaming=not is_stateful,
         keeps_short_arrays=request.keeps_short_arrays,
     )
     if request.is_from_older_server:

@@ -34,8 +34,8 @@ DEFAULT_DOWNLINK = (
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.02, overall=2.0, updates=1.0)"
 #: The preset "precise", which also replaces the others if there are control variates.
-VARIATES_UPLINK = "waterfill(nmse=0.001)"
-VARIATES_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
+PRECISE_UPLINK = "waterfill(nmse=0.001)"
+PRECISE_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.
@@ -97,7 +97,7 @@ class Protections(NamedTuple):
     """
 
     with_server_optimizer: SpecPair = SpecPair(MOMENTUM_UPLINK, MOMENTUM_DOWNLINK)
-    with_variates: SpecPair = SpecPair(VARIATES_UPLINK, VARIATES_DOWNLINK)
+    with_variates: SpecPair = SpecPair(PRECISE_UPLINK, PRECISE_DOWNLINK)
     uplink_without_feedback: str = MOMENTUM_UPLINK
     absence_nmse: float = 0.02
     max_bits: float = 0.0
@@ -160,12 +160,12 @@ PRESETS = {
         max_encoded_bytes=math.inf,
     ),
     "precise": Preset(
-        VARIATES_UPLINK,
-        VARIATES_DOWNLINK,
-        with_server_optimizer=SpecPair(VARIATES_UPLINK, VARIATES_DOWNLINK),
-        uplink_without_feedback=VARIATES_UPLINK,
-        switched_on=VARIATES_DOWNLINK,
-        switched_on_with_optimizer=VARIATES_DOWNLINK,
+        PRECISE_UPLINK,
+        PRECISE_DOWNLINK,
+        with_server_optimizer=SpecPair(PRECISE_UPLINK, PRECISE_DOWNLINK),
+        uplink_without_feedback=PRECISE_UPLINK,
+        switched_on=PRECISE_DOWNLINK,
+        switched_on_with_optimizer=PRECISE_DOWNLINK,
         is_strict=True,
         window_nmse=0.001,
         start_factor=0.1,

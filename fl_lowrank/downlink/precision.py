@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from ..compat.compressors import downgrade_downlink_spec
 from ..compressors import Budget, Waterfill
 from ..compressors.quantization.sparse_dithering import MIN_ERROR
-from ..defaults import VARIATES_DOWNLINK
+from ..defaults import PRECISE_DOWNLINK
 from ..model.codec import ModelCodec
 from ..parsing.scheduled import Scheduled, parse_scheduled
 from ..plan.rules import Reason
@@ -104,7 +104,7 @@ class Requirements:
     is_strict : bool
         Whether neither the strategy nor the app may lead to a coarser step.
     for_variates : Scheduled, optional
-        What replaces a default for control variates, if not `VARIATES_DOWNLINK`.
+        What replaces a default for control variates, if not `PRECISE_DOWNLINK`.
     start_factor : float
         Multiplies `START_NMSE`.
     """
@@ -122,7 +122,7 @@ class Requirements:
     def spec(self) -> Scheduled:
         """The setting, or what replaces a default for control variates."""
         if self.is_default and self.observed.has_variates:
-            return self.for_variates or parse_scheduled(VARIATES_DOWNLINK)
+            return self.for_variates or parse_scheduled(PRECISE_DOWNLINK)
         return self.setting
 
     @property

@@ -28,8 +28,8 @@ class Feedback(ABC):
     """
 
     name: ClassVar[str]
-    #: True if the receiver keeps the sum of the vectors that it shares with each
-    #: client.
+    #: True for a *stateful method*: the receiver keeps the sum of the vectors that it
+    #: shares with each client.
     has_share: ClassVar[bool] = False
     #: True if the sender keeps any state.
     has_memory: ClassVar[bool] = True

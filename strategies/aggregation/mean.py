@@ -53,12 +53,12 @@ def build_mean(
     may be taken from the first reply.
     """
     first, sent = accepted[0], accepted[0].pending.sent
-    has_share = feedback_state.feedback.has_share
+    is_stateful = feedback_state.feedback.has_share
     unit = feedback_state.unit
     masked = {name for a in accepted for name in a.corrections.masked} - sent.personal
     # A mask is not linear, so such arrays are decoded and averaged like exact ones. An
     # aggregated feedback state has only a sum, which gets the zeros of all masks.
-    decoded = set[str]() if has_share else set(masked)
+    decoded = set[str]() if is_stateful else set(masked)
     if first.pending.request.keeps_values:
         # Entries that have become tiny would cancel in the model plus the mean update.
         decoded |= {name for a in accepted for name in a.parts.lossy} - sent.personal
@@ -69,7 +69,7 @@ def build_mean(
         if name not in decoded
     }
     means, changes = _average_values(accepted, lossy, decoded)
-    if not has_share:
+    if not is_stateful:
         _add_corrected_entries(accepted, lossy, changes)
 
     def read_update(name: str) -> Iterator[Tensor]:

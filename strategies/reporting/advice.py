@@ -247,9 +247,9 @@ class Advice:
         template = _EXCEEDED_LIMIT.format(_DIRECTION_NAMES[direction])
         self.warn_once(template, size, limit, cause, kind=kind)
 
-    def warn_of_clipping(self, bound: float, unsafe: str, *, has_share: bool) -> None:
+    def warn_of_clipping(self, bound: float, unsafe: str, *, is_stateful: bool) -> None:
         """Warn that clients clip their updates, which ``unsafe`` settings lengthen."""
-        self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if has_share else "", unsafe)
+        self.warn_once(_CLIPPED, bound, _NOT_IN_SUMS if is_stateful else "", unsafe)
 
     def warn_of_lost_guarantee(self, reason: str) -> None:
         """Warn that a run lacks the differential privacy that its strategy promises."""

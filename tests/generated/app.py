@@ -190,7 +190,7 @@ class App(Literal):
     seed: int = 0
 
     @property
-    def has_share(self) -> bool:
+    def is_stateful(self) -> bool:
         return self.feedback in SHARE_RATES
 
     @property
@@ -297,7 +297,7 @@ class App(Literal):
         a client whose own rate is 0. The legacy API sees each call by itself.
         """
         own = self.compute_rate(client, round_)
-        if self.front_end == "legacy" or (own and not self.has_share):
+        if self.front_end == "legacy" or (own and not self.is_stateful):
             return own
         rates = (self.compute_rate(c, round_) for c in self.sample_clients(round_))
         return next(filter(None, rates), 0.0)

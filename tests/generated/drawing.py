@@ -153,8 +153,8 @@ def make_valid(app: App) -> App:
         app = replace(app, absent=())
     if app.feedback.startswith(("diana", "dasha")) and app.uplink != "identity()":
         app = replace(app, uplink="randk(fraction=0.5)")
-    if not (app.has_share and app.gets_mean):
-        app = replace(app, memory="per-node" if app.has_share else "sum")
+    if not (app.is_stateful and app.gets_mean):
+        app = replace(app, memory="per-node" if app.is_stateful else "sum")
     if app.memory == "sum":
         app = replace(app, has_memory_dir=False)
     if not 0 < app.resume_after < app.num_rounds:

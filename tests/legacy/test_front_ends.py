@@ -119,7 +119,7 @@ def test_an_explicit_spec_string_holds_even_if_it_equals_a_default(preset):
         assert requests[-1].default_nmse == 0.0
         return requests[-1].codec, str(downlink_of(strategy).requirements.spec)
 
-    assert resolve() == (defaults.VARIATES_UPLINK, defaults.VARIATES_DOWNLINK)
+    assert resolve() == (defaults.PRECISE_UPLINK, defaults.PRECISE_DOWNLINK)
     written = parse_scheduled(preset.uplink).at(2), preset.downlink
     assert resolve(**preset._asdict()) == written
 

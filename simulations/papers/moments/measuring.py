@@ -70,18 +70,18 @@ def _row(
     name: str, method: MomentFamily, compression: int, samples: Sequence[SampledMoments]
 ) -> FamilyRow:
     middle = samples[len(samples) // 2]
-    by_first = fit(method, middle.first, compression)
-    by_second = fit(method, middle.second, compression)
-    by_root = fit(method, _root(middle.second), compression)
+    first_codec = fit(method, middle.first, compression)
+    second_codec = fit(method, middle.second, compression)
+    root_codec = fit(method, _root(middle.second), compression)
     size, seconds, errors = 0, 0.0, torch.zeros(5)
     for turn, moments in enumerate(samples, start=1):
         root = _root(moments.second)
         start = time.process_time()
-        first, first_bytes = _round_trip(by_first, moments.first, turn)
-        second, second_bytes = _round_trip(by_second, moments.second, turn)
+        first, first_bytes = _round_trip(first_codec, moments.first, turn)
+        second, second_bytes = _round_trip(second_codec, moments.second, turn)
         seconds += time.process_time() - start
         size += first_bytes + second_bytes
-        new_root, _ = _round_trip(by_root, root, turn)
+        new_root, _ = _round_trip(root_codec, root, turn)
         floored = {k: x.clamp_min(_FLOOR * x.mean()) ** 2 for k, x in new_root.items()}
         step = adam_step(moments)
         errors += torch.tensor(
@@ -93,7 +93,8 @@ def _row(
                 error(adam_step(SampledMoments(first, floored, moments.steps)), step),
             ]
         )
-    first_error, second_error, root_error, step_error, by_root = errors / len(samples)
+    errors /= len(samples)
+    first_error, second_error, root_error, step_error, step_error_by_root = errors
     dense_bytes = 2 * 4 * sum(x.numel() for x in middle.first.values())
     size_bytes = size / len(samples)
     return FamilyRow(
@@ -105,7 +106,7 @@ def _row(
         float(second_error),
         float(root_error),
         float(step_error),
-        float(by_root),
+        float(step_error_by_root),
         seconds / len(samples),
     )
 

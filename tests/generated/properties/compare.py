@@ -103,7 +103,7 @@ def may_be_delta(app: App, call: Call, *, follows_delta: bool) -> bool:
 
     After a reply of deltas, a client keeps that guess unless it is clearly wrong.
     """
-    if app.gets_mean or app.has_share:
+    if app.gets_mean or app.is_stateful:
         return False
     shapes = set()
     for index, y in call.trained.items():

@@ -48,7 +48,7 @@ def may_be_update(app: App, call: Call, index: int) -> bool:
     """Return False if the stored state shows that an array was sent exactly."""
     if app.feedback == "plain" or not call.unit:
         return True
-    return index in (call.updated if app.has_share else call.state.get("", {}))
+    return index in (call.updated if app.is_stateful else call.state.get("", {}))
 
 
 def check_conservation(record: Record) -> Iterator[str]:
@@ -65,7 +65,7 @@ def check_conservation(record: Record) -> Iterator[str]:
             yield _check_clipped_update(record, turn)
             continue
         for index in call.trained:
-            if app.has_share and app.arrays[index].is_float:
+            if app.is_stateful and app.arrays[index].is_float:
                 yield from _check_shared_vector(app, turn, turns.get(turn.last), index)
             if is_seen:
                 yield from _check_array(app, turn, index)
@@ -120,7 +120,7 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
         )
         require(is_exact, "an array without a residual is not exact", where)
         yield "exact array"
-    elif not app.has_share:
+    elif not app.is_stateful:
         _check_residual(app, turn, index)
         yield "residual"
 

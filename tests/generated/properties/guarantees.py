@@ -57,7 +57,7 @@ def _list_means(record: Record) -> Iterator[tuple[list[Call], int, np.ndarray, s
 
 def _shows_replies(app: App) -> bool:
     """Return whether a reply is decoded in full; a summed state has only its change."""
-    return not (app.has_share and app.gets_mean)
+    return not (app.is_stateful and app.gets_mean)
 
 
 def _find_unchanged(app: App, call: Call, index: int) -> np.ndarray:

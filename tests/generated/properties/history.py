@@ -63,10 +63,10 @@ def list_turns(record: Record) -> Iterator[Turn]:
         is_lost = client in members and members[client].call not in stored
         member = None if is_lost else members.get(client)
         is_accepted = call.has_arrived
-        if is_accepted and is_lost and app.has_share and app.memory == "sum":
+        if is_accepted and is_lost and app.is_stateful and app.memory == "sum":
             is_accepted, reset_after = False, call.round
         weight = 1.0
-        if app.has_share and app.gets_mean:
+        if app.is_stateful and app.gets_mean:
             # A client joins with its typical number of examples, and keeps that weight.
             examples = app.count_examples(client, call.round)
             typical = _compute_typical(reported[client] or [examples])
@@ -82,6 +82,6 @@ def list_turns(record: Record) -> Iterator[Turn]:
         if call.unit and is_accepted:  # at rate 0, no state changes
             members[client] = turn
         for evicted in call.evicted & members.keys():
-            if app.has_share and app.memory == "sum":
+            if app.is_stateful and app.memory == "sum":
                 reset_after = call.round
             del members[evicted]

@@ -24,7 +24,7 @@ def _promises_plain_run(app: App) -> bool:
         return False  # after a rule, "auto" stands for the default compressor
     if app.feedback.startswith(("ef21sgdm", "ef(precision")):
         return False  # these send a moving average, or a rounded update
-    if not (app.has_share and app.gets_mean):
+    if not (app.is_stateful and app.gets_mean):
         return True
     if "diana" not in app.feedback and app.memory == "per-node":
         return True
@@ -53,7 +53,7 @@ def check_lossless(record: Record) -> Iterator[str]:
                 tolerance = round_ * _compute_round_rounding(plain, index)
                 found, wanted = to_real(x), to_real(expected[index])
                 require_close(found, wanted, tolerance, "differs from Flower", where)
-                if app.has_lossless_auto and not app.has_share:
+                if app.has_lossless_auto and not app.is_stateful:
                     require(x.dtype == expected[index].dtype, "another dtype", where)
                 yield "array"
 

@@ -62,7 +62,7 @@ def _check_array(
     # The server clamps each individual reply, but the mean only as a whole.
     updates = (call for call in calls if may_be_update(app, call, index))
     exempt = np.any([find_clamped(call, index) for call in updates], axis=0)
-    has_estimate = app.has_share and calls[0].unit
+    has_estimate = app.is_stateful and calls[0].unit
     terms, kind = [], "mean"
     if has_estimate and any(index in call.updated for call in calls):
         terms, unknown = _list_estimate_terms(app, turns, index)

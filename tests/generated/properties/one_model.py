@@ -108,7 +108,7 @@ def _check_received(
 
 
 def _compute_shift(app: App, turn: Turn | None, index: int) -> np.ndarray | float:
-    if turn is None or app.has_share:
+    if turn is None or app.is_stateful:
         return 0.0
     factor = _AHEAD.get(app.feedback, 0.5) * turn.call.unit
     return factor * read_state(turn.last, index)

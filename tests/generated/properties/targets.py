@@ -119,7 +119,7 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
     """Each reply of round 1 meets the targets, and the whole run does on average."""
     app = record.app
     has_target = app.uplink in ("auto", *TARGETS) and not app.is_single_round
-    if not (app.has_ordinary_weights and has_target) or app.has_share:
+    if not (app.has_ordinary_weights and has_target) or app.is_stateful:
         return
     messages = []
     for turn in list_turns(record):
@@ -145,7 +145,7 @@ def check_small_models(record: Record) -> Iterator[str]:
     is_ordinary = replace(app, arrays=in_float32).has_ordinary_weights
     is_float64 = all(spec.dtype == "float64" for spec in app.arrays)
     has_auto = app.uplink == "auto" and not app.is_single_round
-    if not (is_ordinary and is_float64 and has_auto) or app.has_share:
+    if not (is_ordinary and is_float64 and has_auto) or app.is_stateful:
         return
     size = sum(np.prod(spec.shape) for spec in app.arrays)
     for turn in list_turns(record):
@@ -227,7 +227,7 @@ def check_default_downlink(record: Record) -> Iterator[str]:
     app = record.app
     if not (app.has_ordinary_weights and app.downlink in (True, "auto")):
         return
-    if app.has_share:  # such clients compress the difference to their shared vector
+    if app.is_stateful:  # such clients compress the difference to their shared vector
         return
     turns = {turn.call: turn for turn in list_turns(record)}
     updates: dict[Call, float] = {}

@@ -19,9 +19,9 @@ from fl_lowrank.defaults import (
     DEFAULT_DOWNLINK,
     DEFAULT_UPLINK,
     MOMENTUM_DOWNLINK,
+    PRECISE_DOWNLINK,
+    PRECISE_UPLINK,
     PRESETS,
-    VARIATES_DOWNLINK,
-    VARIATES_UPLINK,
 )
 from fl_lowrank.downlink.precision import Observations, choose_precision
 from fl_lowrank.downlink.store import History
@@ -100,7 +100,7 @@ def test_client_side_clipping_keeps_its_uplink_and_says_so(caplog):
     strategy = Compressed(inner, preset="precise")
     Run(strategy._run_settings, inner).begin(record_of(w=noise(0, SHAPE)))
     assert str(strategy.uplink.codec) == "*: topk(fraction=0.3)"
-    assert str(strategy.downlink) == VARIATES_DOWNLINK
+    assert str(strategy.downlink) == PRECISE_DOWNLINK
     assert "The preset applies only to the downlink" in caplog.text
     with_rule = Compressed(inner, "head: identity(); *: auto")
     assert str(with_rule.uplink.codec) == "head: identity(); *: topk(fraction=0.3)"
@@ -180,9 +180,9 @@ def with_variates():
 
 def test_clients_get_rules_without_auto():
     strategy, requests, warnings = run(with_variates(), uplink=RULES, downlink=RULES)
-    assert requests[-1].codec == f"head: f16(); *: {VARIATES_UPLINK}"
+    assert requests[-1].codec == f"head: f16(); *: {PRECISE_UPLINK}"
     requirements = strategy._current_run.state.downlink.server.requirements
-    assert str(requirements.spec) == f"head: f16(); *: {VARIATES_DOWNLINK}"
+    assert str(requirements.spec) == f"head: f16(); *: {PRECISE_DOWNLINK}"
     assert not warnings
 
 
@@ -195,7 +195,7 @@ def test_clients_get_rules_without_auto():
             ["uplink", "downlink"],
         ),
         ({"downlink": MOMENTUM_DOWNLINK}, ["downlink"]),
-        ({"uplink": VARIATES_UPLINK, "downlink": VARIATES_DOWNLINK}, []),
+        ({"uplink": PRECISE_UPLINK, "downlink": PRECISE_DOWNLINK}, []),
         ({"uplink": "f16()", "downlink": "waterfill(nmse=0.0001)"}, []),
         pytest.param(
             {"uplink": "identity()", "downlink": True}, [], id="lossless uplink"

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
-from fl_lowrank.defaults import VARIATES_DOWNLINK, VARIATES_UPLINK
+from fl_lowrank.defaults import PRECISE_DOWNLINK, PRECISE_UPLINK
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
@@ -71,7 +71,7 @@ def test_control_variates_tighten_only_the_defaults(second, spec, expected):
     grid = LoopbackGrid(app, 4)
     requests = record_requests(grid)
     train(strategy, grid=grid, arrays=record_of(w=START, c=second), num_rounds=2)
-    assert (requests[-1].codec == VARIATES_UPLINK) == expected
+    assert (requests[-1].codec == PRECISE_UPLINK) == expected
     assert (
-        str(downlink_of(strategy).requirements.spec) == VARIATES_DOWNLINK
+        str(downlink_of(strategy).requirements.spec) == PRECISE_DOWNLINK
     ) == expected

@@ -267,6 +267,17 @@ def distance(a: ArrayRecord, b: ArrayRecord) -> float:
 
 
 @contextmanager
+def seeded_noise() -> Iterator[None]:
+    """Seed NumPy's global generator, from which Flower draws its noise."""
+    state = np.random.get_state()  # noqa: NPY002
+    np.random.seed(0)  # noqa: NPY002
+    try:
+        yield
+    finally:
+        np.random.set_state(state)  # noqa: NPY002
+
+
+@contextmanager
 def logged() -> Iterator[list[str]]:
     """Collect the warnings that go through Flower's logger."""
     lines: list[str] = []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from unittest.mock import Mock
@@ -29,6 +28,7 @@ from tests.support.small_runs import (
     partition_of,
     record_of,
     record_requests,
+    seeded_noise,
     train,
 )
 
@@ -46,15 +46,6 @@ KINDS = {
     ),
 }
 DEPRECATED = {"DPFedAvgFixed": (3, 0.5, 0.01), "DPFedAvgAdaptive": (3, 0.5, 0.01)}
-
-
-@contextmanager
-def seeded_noise():
-    """Seed NumPy's global generator, from which Flower draws its noise."""
-    state = np.random.get_state()  # noqa: NPY002
-    np.random.seed(0)  # noqa: NPY002
-    yield
-    np.random.set_state(state)  # noqa: NPY002
 
 
 def create_private(kind=SERVER_SIDE):

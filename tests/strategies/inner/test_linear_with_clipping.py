@@ -16,7 +16,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.holders import hold
-from tests.support.small_runs import app_of, logged, record_of, train
+from tests.support.small_runs import app_of, logged, record_of, seeded_noise, train
 
 NUM_NODES = 4
 NO_GUARANTEE = "the privacy guarantee does not hold"
@@ -42,12 +42,8 @@ def run(strategy, mod=fixedclipping_mod, num_failing=0):
     grid = LoopbackGrid(app_of(step, [CompressionMod(), mod]), NUM_NODES)
     zeros = np.zeros(2000, np.float32)
     initial = record_of(**{"fc.weight": zeros, "bn.running_mean": zeros})
-    state = np.random.get_state()  # noqa: NPY002
-    np.random.seed(0)  # noqa: NPY002 - Flower draws its noise from this generator
-    try:
+    with seeded_noise():
         return train(strategy, grid=grid, arrays=initial, num_rounds=1).arrays
-    finally:
-        np.random.set_state(state)  # noqa: NPY002
 
 
 @pytest.mark.parametrize("num_failing", [0, 2])

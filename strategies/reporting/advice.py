@@ -55,6 +55,11 @@ _CLIPPING_DEFAULTS = (
     "applies only to the downlink"
 )
 _NO_GUARANTEE = "%s: the privacy guarantee does not hold, because %s"
+_REPLACED_STATISTICS = (
+    "%s: the strategy has returned running statistics that differ from the clients' "
+    "mean, and linear=True has replaced them by that mean: %s. If the strategy adds "
+    "privacy noise, omit linear=True, or these arrays get no noise"
+)
 _EXCEEDED_LIMIT = (
     "%s: a message on the {} takes %s bytes, although budget() allows %s: %s. The "
     "limit applies to one compressed update or delta. Each cause is logged once"
@@ -254,6 +259,10 @@ class Advice:
     def warn_of_lost_guarantee(self, reason: str) -> None:
         """Warn that a run lacks the differential privacy that its strategy promises."""
         self.warn_once(_NO_GUARANTEE, reason, kind=reason)
+
+    def warn_of_replaced_statistics(self, names: Sequence[str]) -> None:
+        """Warn that the mean has replaced a custom aggregation's running statistics."""
+        self.warn_once(_REPLACED_STATISTICS, format_array_names(names))
 
     def explain_clipping_defaults(self, uplink: str) -> None:
         """Say why a run with client-side clipping has other default settings."""

@@ -146,6 +146,21 @@ def test_deltas_are_compressed_as_such_where_the_server_adds_them() -> None:
     assert reasons(sent, trained) == dict.fromkeys(sent, Reason.DEFAULT)
 
 
+@pytest.mark.parametrize("returns_delta", [False, True])
+def test_untrained_rows_get_no_update_if_the_strategy_sees_each_reply(
+    returns_delta: bool,
+) -> None:
+    """Such a row is zero in a delta, and equal to the received row in weights."""
+    is_trained = np.broadcast_to(np.arange(30)[:, None] >= 4, W.shape)
+    delta = noise(1, W.shape, 0.01) * is_trained
+    sent = Model({"arrays": record_of_views({"w": W})})
+    returned = record_of_views({"w": delta if returns_delta else W + delta})
+    request = replace(REQUEST, needs_individual_update=True)
+    result, _ = compute_update(sent, Model({"arrays": returned}, sent), request, {})
+    assert result.planner.is_delta("w") == returns_delta
+    np.testing.assert_array_equal(result.find_unchanged("w"), ~is_trained)
+
+
 @pytest.mark.parametrize(
     ("name", "old", "new", "lost", "expected"),
     [

@@ -31,8 +31,6 @@ from tests.support.downlink_network import Network, measure_nmse, normal, train_
 from tests.support.downlink_runs import broadcast_in, downlink_of, inner
 from tests.support.small_runs import Overriding, OwnLoop, app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 #: Two groups take turns, each with its own model. Client 5 first appears in round 4.
 GROUPS = {1: [0, 1, 2], 2: [3, 4], 3: [0, 1, 2], 4: [3, 4, 5], 5: [0, 1, 2]}
 SPEC = "topk(fraction=0.3)"  # without a step, clients would always share references
@@ -105,6 +103,7 @@ def run_legacy_api(received, **settings):
 
 @pytest.mark.parametrize("front_end", ["strategy", "grid", "legacy"])
 @pytest.mark.parametrize("replays", ["auto", True])
+@pytest.mark.ci
 def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
     front_end, replays
 ):
@@ -123,6 +122,7 @@ def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
 
 
 @pytest.mark.parametrize("replays", [False, True])
+@pytest.mark.ci
 def test_a_link_from_initial_arrays_says_nothing_of_another_head(replays):
     body = normal(200, 100).numpy()
     mod = CompressionMod(initial_arrays={"body": body})
@@ -144,6 +144,7 @@ def test_a_link_from_initial_arrays_says_nothing_of_another_head(replays):
     assert len(one.pack()) < body.nbytes / 8
 
 
+@pytest.mark.ci
 def test_a_resume_without_replays_does_not_repeat_an_unconfirmed_replay(tmp_path):
     network = Network(SPEC, 3)
     network.send(train_model(0), 0, "abc")
@@ -159,6 +160,7 @@ def test_a_resume_without_replays_does_not_repeat_an_unconfirmed_replay(tmp_path
     assert network.messages["a"].links[0].before != 0
 
 
+@pytest.mark.ci
 def test_a_resume_with_replays_does_not_replay_earlier_models(tmp_path):
     network = Network(SPEC, 3, replays=False)
     network.send(train_model(0), 0, "abc")
@@ -213,9 +215,20 @@ def clip(strategy):
         (lambda: ConfiguringWrapper(FedAvg()), False),
     ],
 )
+@pytest.mark.ci
 def test_replays_need_unmodified_sampling_or_a_declaration(create, expected):
     strategy = create()
     train(strategy)
+    assert downlink_of(strategy).replays is expected
+
+
+@pytest.mark.parametrize(("replays", "expected"), [("auto", False), (True, True)])
+def test_only_declared_replays_outlast_sampling_by_the_app(replays, expected):
+    strategy = Compressed(inner(), downlink=SPEC, replays=replays)
+    grid = LoopbackGrid(app_of(lambda arrays, _: {"w": 1.01 * arrays["w"]}), 2)
+    result = train(strategy, grid=grid, arrays=record_of(w=get_model(1)))
+    assert downlink_of(strategy).replays
+    strategy.configure_train(3, result.arrays, ConfigRecord(), grid)
     assert downlink_of(strategy).replays is expected
 
 
@@ -231,11 +244,12 @@ class CallingItself(legacy.Counting):
     [
         (legacy.fedavg, {}, True),
         (legacy.Counting, {}, True),
-        (CallingItself, {}, False),
+        pytest.param(CallingItself, {}, False, id="calls a client itself"),
         (legacy.fedavg, {"server_class": type("Own", (Server,), {})}, False),
         (legacy.fedavg, {"manager": type("Own", (SimpleClientManager,), {})()}, False),
     ],
 )
+@pytest.mark.quick_cases("calls a client itself")
 def test_legacy_replays_need_the_server_and_manager_of_flower(
     create, options, expected
 ):
@@ -244,6 +258,7 @@ def test_legacy_replays_need_the_server_and_manager_of_flower(
     assert downlink_of(strategy).replays is expected
 
 
+@pytest.mark.ci
 def test_an_unclear_setting_is_refused():
     with pytest.raises(SettingError, match="replays"):
         Compressed(FedAvg(), replays="sometimes")
@@ -253,6 +268,7 @@ def test_an_unclear_setting_is_refused():
     ("fraction", "replays", "count"),
     [(0.8, "auto", 1), (0.8, False, 0), (1, "auto", 0)],
 )
+@pytest.mark.ci
 def test_the_log_names_the_setting_if_encodings_are_many(
     fraction, replays, count, caplog
 ):

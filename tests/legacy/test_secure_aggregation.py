@@ -17,6 +17,7 @@ from flwr.server.strategy import (
     DifferentialPrivacyServerSideFixedClipping,
 )
 from flwr.server.workflow import SecAggPlusWorkflow, SecAggWorkflow
+from flwr.server.workflow.default_workflows import default_fit_workflow
 
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.clients.storage.default import load_from_context
@@ -651,6 +652,30 @@ def test_another_grid_passes_untouched_with_one_warning(other, caplog):
     assert ours.measure_error(2) < EXACT
     (warning,) = list_warnings(caplog)
     assert "continues without compression" in warning
+
+
+@pytest.mark.parametrize(
+    "wrap_grid", [lambda grid: grid, Bypassing], ids=["own", "other"]
+)
+@pytest.mark.quick_cases("other")
+def test_a_first_round_without_masks_does_not_turn_compression_off(wrap_grid, caplog):
+    """Only a secure sum that has passed another Grid does."""
+
+    def workflow(grid, context):
+        if context.strategy.inner.means:
+            SecAggPlusWorkflow(3, 2)(grid, context)
+        else:
+            default_fit_workflow(wrap_grid(grid), context)
+
+    def mask_after_first_round(message, context, app):
+        if "fitins.config" in message.content and message.metadata.group_id == "1":
+            return app(message, context)
+        return secaggplus_mod(message, context, app)
+
+    mods = [CompressionMod(), mask_after_first_round]
+    ours = federate(num_rounds=2, workflow=workflow, mods=mods)
+    assert list(ours.plans) == [2]
+    assert not list_warnings(caplog)
 
 
 @pytest.mark.parametrize("key", ["MASKED_PARAMETERS", "MOD_RANGE", "STAGE"])

@@ -93,7 +93,6 @@ def test_compact_has_the_downlink_of_the_default(downlink):
     assert compact == pytest.approx(default, rel=0.03)
 
 
-@pytest.mark.ci
 def test_a_small_model_in_float64_has_the_full_width():
     ours = federate(num_rounds=2, model=[np.float64(x) for x in create_model()])
     assert ours.list_ways(2) == ["full", "full"]

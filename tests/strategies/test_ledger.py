@@ -22,6 +22,7 @@ from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.strategies import Compressed, Ledger
 from fl_lowrank.strategies.ledger import Entry, MessageContext, select_logged_metrics
+from fl_lowrank.strategies.reporting.envelopes import REGISTRATION
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import (
     DIM,
@@ -124,6 +125,18 @@ def test_rejected_replies_are_counted() -> None:
     train(strategy, grid=grid, num_rounds=NUM_ROUNDS)
     assert strategy.ledger.bytes_of(direction="up") == grid.array_bytes_up
     assert [r["dropped"] for r in strategy.ledger.rounds()] == [1] * NUM_ROUNDS
+
+
+def test_the_registration_of_each_node_is_counted_once() -> None:
+    def count_overhead(num_rounds: int) -> int:
+        strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", seed=0)
+        train(strategy, num_rounds=num_rounds)
+        ledger = strategy.ledger
+        return ledger.count_message_bytes("up")[0] - ledger.count_traffic("up")[0]
+
+    one_round, two_rounds = count_overhead(1), count_overhead(2)
+    per_round = two_rounds - one_round
+    assert one_round - per_round == NUM_NODES * REGISTRATION["up"]
 
 
 def test_the_result_holds_the_bytes_of_each_round() -> None:

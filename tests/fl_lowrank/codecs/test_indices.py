@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from fl_lowrank.codecs.gaps import read_random_gaps, write_random_gaps
 from fl_lowrank.codecs.indices import (
     decode_indices,
     encode_indices,
@@ -205,6 +206,28 @@ def test_bytes_are_pinned(name: str, coded: str) -> None:
 def test_formats_older_than_rice_codes_stay_readable(name: str, coded: str) -> None:
     positions, universe = PINNED[name]
     assert decode_indices(bytes.fromhex(coded), universe).tolist() == positions.tolist()
+
+
+@pytest.mark.parametrize(
+    ("gaps", "universe", "coded"),
+    [
+        pytest.param([3, 0, 14], 20, "052fc0755212", id="cells end at the universe"),
+        pytest.param([1024], 1025, "0004ddcaa258", id="last cell has one value"),
+        pytest.param([4000, 17, 900], 5000, "20120677eae8600e2a", id="wide cells"),
+        pytest.param(
+            [0] * 39 + [900],
+            1000,
+            "1d9ea20781e45903e8105407e8415605368259028a72fe00ea937f09421100c807",
+            id="beyond the last cell",
+        ),
+    ],
+)
+def test_the_bytes_of_random_gaps_are_pinned(
+    gaps: list[int], universe: int, coded: str
+) -> None:
+    """Both ends compute the table, so a round trip cannot show that it has changed."""
+    assert write_random_gaps(np.array(gaps), universe).hex() == coded
+    assert read_random_gaps(bytes.fromhex(coded), len(gaps), universe).tolist() == gaps
 
 
 @pytest.mark.parametrize("name", [*PINNED, "long gaps", "dense"])

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pickle
 import time
+from dataclasses import replace
 
 import pytest
 import torch
 
+from fl_lowrank.errors import ProtocolError
 from fl_lowrank.feedback import EF, EF21, Diana
 from fl_lowrank.feedback_state.client import new_update_id
 from fl_lowrank.feedback_state.create import create_server_state
@@ -61,6 +63,27 @@ def test_a_client_that_lost_its_state_starts_from_zero(feedback, kept, tmp_path)
     state = create_server_state(feedback, tmp_path, None, "per-node")
     run_round(state, a=4, b=8)
     assert run_round(state, lost="a", a=2, b=1) == (2 + 3 * (kept + 1)) / 4
+
+
+@pytest.mark.parametrize(
+    ("feedback", "mode"), [(EF(), "sum"), (EF21(), "sum"), (EF21(), "per-node")]
+)
+def test_only_the_first_reply_to_the_open_request_is_accepted(feedback, mode):
+    state = create_server_state(feedback, None, None, mode)
+    late, reply = (
+        Reply.to(state.open_request("a"), base=0, update_id=1) for _ in range(2)
+    )
+    for client, wrong, words in [
+        ("a", late, "late or repeated"),
+        ("b", reply, "late or repeated"),
+        ("a", replace(reply, run_id=bytes(16)), "another run"),
+        ("a", replace(reply, generation=reply.generation ^ 1), "before a reset"),
+    ]:
+        with pytest.raises(ProtocolError, match=words):
+            state.close_request(client, wrong)
+    state.close_request("a", reply)
+    with pytest.raises(ProtocolError, match="late or repeated"):
+        state.close_request("a", reply)
 
 
 def test_request_ids_grow_after_a_resume_with_an_earlier_clock():

@@ -1,10 +1,14 @@
-"""Tests for the typical example counts that weight the aggregated feedback state."""
+"""A reply's number of examples, and the typical ones that weight aggregated state."""
 
 from __future__ import annotations
 
 import pytest
 
-from fl_lowrank.feedback_state.update_statistics import TypicalNumExamples
+from fl_lowrank.errors import WireError
+from fl_lowrank.feedback_state.update_statistics import (
+    TypicalNumExamples,
+    read_num_examples,
+)
 
 
 def after_rounds(*rounds: dict[str, float]) -> TypicalNumExamples:
@@ -26,3 +30,19 @@ def test_typical_count_tracks_varying_and_shrinking_counts() -> None:
 def test_typical_examples_survive_a_restart() -> None:
     examples = after_rounds({"a": 10, "b": 30}, {"a": 20})
     assert TypicalNumExamples.from_state_dict(examples.state_dict()) == examples
+
+
+@pytest.mark.parametrize(
+    ("metrics", "words"),
+    [
+        ({}, "one MetricRecord .* found 0"),
+        ({"a": {"n": 3}, "b": {"n": 3}}, "one MetricRecord .* found 2"),
+        ({"a": {"loss": 3}}, "has no 'n'"),
+        ({"a": {"n": -1}}, "found -1"),
+        ({"a": {"n": float("nan")}}, "found nan"),
+        ({"a": {"n": [3]}}, r"found \[3\]"),
+    ],
+)
+def test_a_reply_without_one_valid_count_is_rejected(metrics, words: str) -> None:
+    with pytest.raises(WireError, match=words):
+        read_num_examples(metrics, "n")

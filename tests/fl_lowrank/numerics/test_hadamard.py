@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from fl_lowrank.numerics.hadamard import (
+    _transform,
     hadamard_matrix,
     rotate,
     rotate_back,
@@ -52,6 +53,24 @@ def test_rotate_back_inverts(d: int, dtype: torch.dtype) -> None:
     bound = 20 * torch.finfo(dtype).eps * float(x.norm())
     assert float((z - x).norm()) <= bound
     assert float(y.norm()) == pytest.approx(float(x.norm()), abs=bound)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_the_inverse_transform_does_not_depend_on_the_order_of_summation(
+    dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Machines sum in different orders, as do Kronecker factors of other sizes.
+
+    The two large entries cancel in half of the sums, which reveals the last bits of the
+    small entries.
+    """
+    x = stream(14).normal(256).to(dtype) * (2.0**-46 / 3)
+    x[:2] = 1.0
+    expected, found = x.clone(), x.clone()
+    _transform(expected, (1, 256), inverse=True)
+    monkeypatch.setattr("fl_lowrank.numerics.hadamard._LOG_STEP", 1)
+    _transform(found, (1, 256), inverse=True)
+    assert torch.equal(found, expected)
 
 
 def test_empty_vector_stays_empty() -> None:

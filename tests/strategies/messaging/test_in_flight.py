@@ -13,7 +13,14 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults, late
-from tests.support.small_runs import LR, NUM_NODES, app_of, changing, record_requests
+from tests.support.small_runs import (
+    LR,
+    NUM_NODES,
+    app_of,
+    changing,
+    logged,
+    record_requests,
+)
 
 
 def model(number: int, size: int = 20_000) -> ArrayRecord:
@@ -211,3 +218,25 @@ def test_a_compressed_reply_to_a_message_without_a_request_is_an_error() -> None
     push(grid, model(1), loopback.node_ids)
     (reply,) = grid.pull_messages(push(grid, model(2), loopback.node_ids))
     assert reply.has_error()
+
+
+@pytest.mark.parametrize("failing", [{0}, {1}, {0, 1}], ids=["first", "last", "both"])
+def test_replies_that_are_pulled_one_by_one_fail_only_if_all_are_errors(
+    failing: set[int],
+) -> None:
+    broken = set[int]()
+
+    def step(arrays: dict[str, np.ndarray], partition: int) -> dict[str, np.ndarray]:
+        if partition in broken:
+            raise OSError("no data")
+        return {"w": 0.99 * arrays["w"]}
+
+    loopback = LoopbackGrid(app_of(step), 2)
+    grid = CompressedGrid(loopback, "*: natural()")
+    grid.pull_messages(push(grid, model(1, 1000), loopback.node_ids))
+    broken |= failing
+    with logged() as lines:
+        for request in push(grid, model(2, 1000), loopback.node_ids):
+            grid.pull_messages([request])
+    blames_compression = any("compression had changed" in line for line in lines)
+    assert blames_compression == (failing == {0, 1})

@@ -108,6 +108,17 @@ def test_initial_model_is_not_sent_to_clients_that_have_it() -> None:
     assert sent.given[0][1]["phases"].dtype == np.complex64
 
 
+def test_initial_arrays_can_be_replaced_after_a_run() -> None:
+    first, second = pretrained(1), pretrained(2)
+    mod = CompressionMod(initial_arrays=first)
+    for arrays in first, second:
+        mod.initial_arrays = arrays
+        strategy = Compressed(inner(), "identity()", downlink="natural()", seed=0)
+        app = app_of(lambda received, _: received, [mod])
+        train(strategy, app, arrays=arrays, num_rounds=1, num_nodes=2)
+        assert strategy.ledger.round(1)["bytes_down"] < 2 * 400
+
+
 @pytest.mark.ci
 def test_custom_loops_also_skip_the_initial_model() -> None:
     federation = Federation(lambda context: pretrained())

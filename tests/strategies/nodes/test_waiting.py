@@ -364,6 +364,23 @@ def test_the_first_round_waits_for_connected_clients_for_a_limited_time(
     assert grid.now == pytest.approx(start, abs=1.0)
 
 
+@pytest.mark.parametrize("answer", [33.0, math.inf])
+def test_a_round_waits_once_for_a_node_that_has_just_connected(
+    answer, deployed, monkeypatch
+) -> None:
+    """Plain Flower would sample that node."""
+    grid = deployed(monkeypatch, {2: answer}, {2: (0.0, 30.0)})
+    registrar = registration.Registrar(registry.ClientRegistry())
+    assert len(registrar.refresh(grid, bytes(16), 600.0)) == 2
+    grid.now = 30.0
+    nodes = registrar.refresh(grid, bytes(16), 600.0)
+    assert len(nodes) == (2 if answer == math.inf else 3)
+    end_of_wait = grid.now
+    assert 33.0 <= end_of_wait < 60.0
+    assert registrar.refresh(grid, bytes(16), 600.0) == nodes
+    assert grid.now == end_of_wait
+
+
 @pytest.mark.ci
 def test_known_clients_train_while_a_new_one_starts(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch

@@ -189,6 +189,12 @@ def test_f16_keeps_eleven_bits_at_every_scale(magnitude: float) -> None:
     assert error(x, send(F16(), x)) <= 2.0**-22
 
 
+def test_the_guarantee_of_f16_is_tight_halfway_between_two_values() -> None:
+    x = torch.tensor([1.0 + 2.0**-11], dtype=torch.float64)
+    bound = 1.0 - F16().guarantee(x.shape).delta
+    assert 0.99 * bound < error(x, send(F16(), x)) <= bound
+
+
 @pytest.mark.parametrize("magnitude", [6e-8, 1e-3, 60000.0, 65504.0])
 def test_f16_of_float16_is_exact_except_for_tiny_values(magnitude: float) -> None:
     x = (torch.linspace(-1, 1, 101) * magnitude).to(torch.float16)

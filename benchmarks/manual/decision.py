@@ -1,4 +1,4 @@
-"""The table and the estimates with which the guide answers "Will it help me?"."""
+"""The tables and the estimates with which the guide answers "Will it help me?"."""
 
 from __future__ import annotations
 
@@ -79,23 +79,28 @@ def _describe_large_model(runs: Results) -> Iterator[list[str]]:
         yield [model, "1", link, *_format_deployed(ratio, plain, compressed)]
 
 
-def _describe_fleets(runs: Results) -> Iterator[list[str]]:
-    model = _link("MLP, 101,770", "accuracy-and-traffic")
-    for task, clients in _FLEETS.items():
-        ratio = runs.compute_ratio("up", "down", task=task)
-        time = f"{training.compute_cpu_factor(runs, task):.1f} times the CPU time"
-        yield [model, clients, "simulation", f"{ratio:.0f}{TIMES}", time]
-
-
 def tabulate_savings(results: Mapping[str, Results]) -> str:
-    """Return the saving and the time, by model, number of clients and link."""
+    """Return the saving and the time per round of deployments, by model and link."""
     rows = [
         *_describe_small_models(results["fresh-processes"]),
         *_describe_slow_links(results["slow-links"]),
         *_describe_large_model(results["large-deployment"]),
-        *_describe_fleets(results["training"]),
     ]
     return format_table(_HEADINGS, rows)
+
+
+def tabulate_simulated_savings(results: Mapping[str, Results]) -> str:
+    """Return the saving and the CPU time of simulations, by the size of the fleet."""
+    runs = results["training"]
+    rows = (
+        [
+            clients,
+            f"{runs.compute_ratio('up', 'down', task=task):.0f}{TIMES}",
+            f"{training.compute_cpu_factor(runs, task):.1f} times as much",
+        ]
+        for task, clients in _FLEETS.items()
+    )
+    return format_table(("Clients per round", "Less traffic", "CPU time"), rows)
 
 
 def summarize_break_even(results: Mapping[str, Results]) -> str:

@@ -25,7 +25,7 @@ from . import (
     training,
     whole_runs,
 )
-from .decision import summarize_break_even, tabulate_savings
+from .decision import summarize_break_even, tabulate_savings, tabulate_simulated_savings
 from .fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from .links import format_link
 from .losses import MAX_POINTS_LOST, SCORES, list_losses, summarize_losses
@@ -349,6 +349,7 @@ SUMMARIES = {
     "typical-tasks": summarize_typical_tasks,
     "other-tasks": summarize_other_tasks,
     "savings": tabulate_savings,
+    "simulated-savings": tabulate_simulated_savings,
     "break-even": summarize_break_even,
     "losses": summarize_losses,
     "family-highlights": summarize_families,

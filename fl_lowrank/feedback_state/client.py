@@ -96,7 +96,8 @@ def check_deadline(request: Request) -> None:
     if late > 0.0:
         msg = (
             f"request {request.request_id} arrived {late:.0f} s after its deadline; "
-            "raise the timeout of the rounds, or correct this machine's clock"
+            "raise the timeout of the rounds, or synchronize the server's clock and "
+            "this client's clock"
         )
         raise ProtocolError(msg)
 

@@ -25,7 +25,6 @@ from flwr.app import (
 )
 from flwr.common import Code, Parameters, Status
 
-from fl_lowrank.defaults import DEFAULT_TIMEOUT
 from fl_lowrank.flower.conversions import wrap_bytes_in_record
 from fl_lowrank.flower.internals import NUMPY, ErrorCode, log, make_message
 from fl_lowrank.flower.model import Model
@@ -236,11 +235,12 @@ class Calls:
         cid: str,
         purpose: Purpose,
         ins: Any,
-        timeout: float | None,
+        lifetime: float,
         bypass: Cause | None = None,
     ) -> tuple[Call, Any]:
         """Count an instruction; return its call, and the instruction to send.
 
+        The request's deadline is ``lifetime`` seconds away, which may be infinite.
         ``bypass`` says why the instruction must stay unchanged, if it must.
         """
         sent = copy_parameters(getattr(ins, "parameters", None))
@@ -275,8 +275,7 @@ class Calls:
             if not compresses:
                 send(bypass=bypass or self._explain_plain_call(ins))
                 return call, ins
-            # The transport enforces shorter timeouts, whatever the client's clock says.
-            run.set_timeout(max(timeout or 0.0, DEFAULT_TIMEOUT))
+            run.outbox.requests.timeout = lifetime
             send(plain_sizes=self._measure_plain_model(sent, model))
             content = call.message.content
             if not isinstance(content.config_records["config"].get(REQUEST_KEY), bytes):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from threading import local
@@ -124,10 +125,15 @@ class Transport:
         timeout: float | None,
         *,
         is_masked: bool = False,
+        lifetime: float = math.inf,
     ) -> tuple[Call, Any]:
         """Begin a call of the method ``task``; return it with the instruction to send.
 
         Clients register here, because only a call shows the app's timeout.
+
+        By default the request has no deadline, which a client would compare with its
+        own clock: ``start_server`` enforces timeouts without synchronized clocks, and a
+        proxy's call always ends with a result or an error.
         """
         calls = self.calls
         purpose: Purpose = "train" if task == "fit" else "evaluate"
@@ -143,7 +149,7 @@ class Transport:
             with calls.run.lock:
                 bypass = self.secure.plan_call(node, ins) if is_masked else None
                 self.secure.plan_downlink(ins)
-                call, ins = calls.open(node, str(cid), purpose, ins, timeout, bypass)
+                call, ins = calls.open(node, str(cid), purpose, ins, lifetime, bypass)
                 if is_masked:
                     self.secure.attach_plan(call)
                 if task in ("fit", "evaluate"):

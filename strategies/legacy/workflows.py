@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, RecordDict
 from flwr.compat.common import recorddict_compat as records
 
+from fl_lowrank.defaults import DEFAULT_TIMEOUT
 from fl_lowrank.flower.chunks import cut_into_chunks
 from fl_lowrank.flower.conversions import snapshot
 from fl_lowrank.flower.internals import (
@@ -283,8 +284,16 @@ def _open(
     if not transport.accepts(task.name, ins, metadata.group_id):
         return message, None
     seconds = min(timeout, metadata.ttl) if timeout else metadata.ttl
+    # The app may never pull the reply, and its client is busy until the deadline. The
+    # Grid enforces shorter timeouts.
+    lifetime = max(seconds, DEFAULT_TIMEOUT)
     call, ins = transport.open(
-        metadata.dst_node_id, task.name, ins, seconds, is_masked=is_masked
+        metadata.dst_node_id,
+        task.name,
+        ins,
+        seconds,
+        is_masked=is_masked,
+        lifetime=lifetime,
     )
     if call.has_request:
         record = records.parameters_to_arrayrecord(ins.parameters, keep_input=True)

@@ -159,7 +159,7 @@ def test_registration_does_not_call_the_app(partition: int | None, key: str) -> 
         ({"request_id": (1, 5)}, r"\(1, 5\) is not newer than \(1, 5\)"),
         ({"request_id": (1, 4)}, "delayed or repeated"),
         ({"request_id": (0, 9)}, "delayed or repeated"),
-        ({"request_id": (1, 6), "deadline": 1.0}, "after its deadline"),
+        ({"request_id": (1, 6), "deadline": 1.0}, "deadline.*server.s.*client.s clock"),
         ({"request_id": (1, 6), "codec": "unknown()"}, "unknown"),
         ({"request_id": (1, 6), "plugins": ("unknown=a-package",)}, "is in a-package"),
         ({"request_id": (1, 6), "feedback": "ef99"}, "ef99"),

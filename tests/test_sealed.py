@@ -98,7 +98,7 @@ def app_and_python(
     return app, other / "bin" / "python"
 
 
-def test_quickstart_trains_in_a_locked_down_container(
+def test_the_cnn_example_trains_in_a_locked_down_container(
     app_and_python: tuple[Path, Path], tmp_path: Path
 ) -> None:
     app, python = app_and_python

@@ -9,14 +9,7 @@ files have no names, and disappear with their process. If the disk is full, the 
 stay in RAM. With another feedback method than ``ef``, a client's temporary files take
 one model plus twice the method's state.
 
-Shards do not bound the RAM in these cases:
-
-- An array is never split, so the server needs several times the largest array's size.
-- A strategy that keeps every reply needs plain Flower's RAM plus the encoded replies.
-- ``flat`` and ``budget`` encode all their arrays as one vector.
-- The aggregated feedback state and sums of sketches are in RAM, in float64.
-- Optimizer moments, exact arrays, decentralized training and a resume hold their arrays
-  in RAM as a whole.
+docs/how-to/operations.md lists the cases in which shards do not bound the RAM.
 """
 
 from __future__ import annotations

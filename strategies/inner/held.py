@@ -4,16 +4,7 @@ A strategy *wraps* the one in its attribute ``strategy``, and *holds* those in i
 attributes. A held strategy may be a mere fallback, so it counts only where overlooking
 it would do harm: for differential privacy, and in checkpoints.
 
-A held DP wrapper gets the same default settings as a wrapped one, but differs in these
-points:
-
-- It skips a round in which a client fails or a reply is rejected. If replies are
-  missing without an error, its noise is rescaled to the total number of replies.
-- Unsafe settings give a warning instead of a `SettingError`. These are ``linear=True``
-  with server-side clipping, ``moments=``, an accountant with ``checkpoint=``, and any
-  setting that can increase a norm with client-side clipping.
-- It is ignored if its holder inherits both ``start`` and ``aggregate_train`` from a
-  Flower strategy that only averages, since the wrapper then gets no replies.
+docs/how-to/privacy.md says how a held DP wrapper differs from a wrapped one.
 """
 
 from __future__ import annotations

@@ -21,14 +21,7 @@ from .run import Run
 class ResendingGrid(ForwardingGrid):
     """Replaces a refusal by the reply to a second message, under the first one's ID.
 
-    A client that has lost its state can still miss one round:
-
-    - if the second message fails too;
-    - in a legacy workflow that calls ``push_messages`` and ``pull_messages`` itself;
-    - in a legacy workflow, or over an app's own Grid class, if a straggler uses up the
-      timeout of ``send_and_receive``;
-    - with a stateful method under ``memory="sum"``;
-    - while it registers under a new node ID, with `CompressedGrid` or `FedBuff`.
+    docs/reference/fault-tolerance.md lists when the client still misses its round.
 
     Parameters
     ----------

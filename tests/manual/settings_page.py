@@ -31,9 +31,7 @@ Each argument has one line here, with its default. The [API reference](flower.rs
 the full descriptions, as does `help(Compressed)`. For advice, see
 [Choosing the compression](../guide/tuning.md).
 
-Two arguments can weaken privacy without a warning. Omit `linear=True` if your app adds
-its own privacy noise, since BatchNorm's statistics would lose that noise. Never set
-[`replays=True`](../guide/concepts.md#replays) with group or personal models.
+Never set [`replays=True`](fault-tolerance.md#replays) with group or personal models.
 """
 _PRESET_ROWS = "".join(
     f'| `preset="{name}"` | `{uplink}` | `{downlink}` |\n'

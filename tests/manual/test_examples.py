@@ -6,6 +6,7 @@ import logging
 import re
 import shutil
 import sys
+import textwrap
 import tomllib
 import types
 from pathlib import Path
@@ -113,6 +114,21 @@ def test_the_ledger_and_the_log_show_the_first_message(caplog, capsys):
     assert_quoted("guide/concepts.md", " bytes\n", capsys.readouterr().out)
     run_block("reference/guarantees.md", "ledger.arrays()[", strategy=strategy)
     assert capsys.readouterr().out.splitlines()[0].endswith("compressed initial")
+
+
+def test_the_decaying_learning_rate_reaches_the_clients():
+    rates = []
+
+    def note_rate(msg, context, call_next):
+        rates.append(msg.content["config"]["lr"])
+        return call_next(msg, context)
+
+    method = textwrap.indent(find_block("guide/limits.md", "configure_train"), "    ")
+    names = {"FedAvg": FedAvg}
+    exec(f"class Scheduled(FedAvg):\n{method}", names)
+    strategy = Compressed(names["Scheduled"](fraction_evaluate=0.0))
+    federate(strategy, mods=[CompressionMod(), note_rate], side=8, num_rounds=2)
+    assert rates == pytest.approx([0.097, 0.097, 0.09409, 0.09409])
 
 
 def test_the_log_explains_an_array_that_clients_keep(caplog):

@@ -1,4 +1,4 @@
-"""The app in ``examples/quickstart`` learns with compressed updates."""
+"""The CNN example in ``examples/quickstart`` learns with compressed updates."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def learn(
     return float(last["accuracy"]), sent["bytes_up"] / sent["bytes_up_dense"]
 
 
-def test_quickstart_trains_with_compressed_updates(
+def test_the_cnn_example_trains_with_compressed_updates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     accuracy, share = learn(2, 3, monkeypatch)  # one round would be lossless
@@ -37,7 +37,7 @@ def test_quickstart_trains_with_compressed_updates(
 
 
 @pytest.mark.slow
-def test_quickstart_reaches_its_accuracy_and_compression(
+def test_the_cnn_example_reaches_its_accuracy_and_compression(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     accuracy, share = learn(7, 10, monkeypatch)

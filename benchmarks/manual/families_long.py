@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
@@ -26,6 +25,15 @@ from .simulating import simulate_run
 from .tradeoff import describe, format_ratios, list_gaps
 
 _SEEDS = SEEDS[:3]
+#: The settings that the README's table and figure show, and their names there.
+_HIGHLIGHTS = {
+    BASELINE: "uncompressed",
+    "default": "default",
+    "low-rank": "low-rank",
+    "sparse dithering": "sparse dithering",
+    "importance": "importance weights",
+    "top-k": "top-k",
+}
 
 
 def measure(setting: str, seed: int, **overrides: str) -> Figures:
@@ -72,25 +80,34 @@ def _format_row(results: Results, setting: str) -> dict[str, str]:
     }
 
 
-def tabulate(results: Results, headings: Sequence[str] = ()) -> str:
-    """Return one row per setting, with the named columns or with all."""
+def tabulate(results: Results) -> str:
+    """Return one row per setting."""
     rows = [_format_row(results, setting) for setting in FAMILIES_LONG.settings]
-    headings = headings or list(rows[0])
+    return format_table(list(rows[0]), (list(row.values()) for row in rows))
+
+
+def tabulate_highlights(results: Results) -> str:
+    """Return the README's table, which names the methods without their parameters."""
+    headings = "Method", "Accuracy", "Total ratio"
+    rows = (
+        _format_row(results, setting) | {"Method": title}
+        for setting, title in _HIGHLIGHTS.items()
+    )
     return format_table(headings, ([row[x] for x in headings] for row in rows))
 
 
 def draw_curves(results: Results, path: Path) -> None:
-    """Draw each setting's mean accuracy against its total traffic."""
+    """Draw the mean accuracy against the total traffic, for the README's settings."""
     run = FAMILIES_LONG.runs({}, None)[0]
     step = run.settings.evaluate_every
     rounds = range(step, run.settings.num_rounds + 1, step)
     curves = {}
-    for setting in FAMILIES_LONG.settings:
+    for setting, title in _HIGHLIGHTS.items():
         megabytes, accuracy = (
             [results.average(f"{name} {number}", setting=setting) for number in rounds]
             for name in ("megabytes", "accuracy")
         )
-        curves[setting] = drawing.Curve(megabytes, accuracy)
+        curves[title] = drawing.Curve(megabytes, accuracy)
     colors = {BASELINE: drawing.BASELINE_COLOR, "default": drawing.DEFAULT_COLOR}
     figure = plot_traffic(curves, "Test accuracy (%)", colors, size=(5.6, 2.8))
     task = describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS)

@@ -253,9 +253,8 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
 
 
 def summarize_families(results: Mapping[str, Results]) -> str:
-    """Return the README's table of the three families."""
-    headings = "Method", "Accuracy", "Total ratio"
-    return families_long.tabulate(results["families-long"], headings)
+    """Return the README's table of the three families and top-k."""
+    return families_long.tabulate_highlights(results["families-long"])
 
 
 def summarize_default(results: Mapping[str, Results]) -> str:

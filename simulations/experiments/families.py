@@ -6,8 +6,10 @@ equal uplink bytes; the default chooses its own size. Sparse dithering sends a f
 more than the other two even at the end of its range, as ``nu`` must be below 1.
 Compressed runs have the default downlink.
 
-``families-long`` trains the same rows to convergence on all samples. Its last two rows
-select a fifth as many entries, with and without error feedback.
+``families-long`` trains the same rows to convergence on all samples. It adds top-k,
+whose fraction gives the uplink bytes of the importance weights on seed 1. Its last two
+rows weight by importance again, and select a fifth as many entries, with and without
+error feedback.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ FAMILIES = Experiment(
 
 FAMILIES_LONG = replace(
     FAMILIES,
-    description="the same for 80 rounds, also without error feedback",
+    description="the same for 80 rounds, also with top-k and without error feedback",
     common={
         **FAMILIES.common,
         "train-samples": 0,
@@ -60,6 +62,7 @@ FAMILIES_LONG = replace(
     },
     settings={
         **FAMILIES.settings,
+        "top-k": {"uplink": "topk(fraction=0.15) >> natural()"},
         "sparser importance": {"uplink": _SPARSER},
         "sparser importance without feedback": {
             "uplink": _SPARSER,

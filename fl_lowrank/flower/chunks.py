@@ -9,6 +9,9 @@ Here a chunk has 1/64 of a message's arrays. Every chunk then arrives in time if
 whole message takes up to about ten minutes, and the number of requests stays small.
 Receivers accept chunks of any size, so they need no support for this.
 
+A size in `CHUNK_VARIABLE` replaces that rule. Messages are then cut here too, because
+Flower reads the variable when it is imported, and so misses a value that the app sets.
+
 This module does not import PyTorch, since every reply of a client passes through it.
 """
 
@@ -16,10 +19,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from copy import copy
+from functools import cache
+from logging import WARNING
 
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
+from ..errors import log
+from .compatibility import is_older_than
 from .internals import can_set_chunks, copy_with_chunks, read_largest_chunk
 
 #: The environment variable for Flower's own chunk size. Never assign the constant that
@@ -39,13 +47,31 @@ _STEP_BYTES = 4096
 
 def read_chunk_variable() -> int | None:
     """Return the chunk size that the user has set, if any."""
-    return int(os.environ[CHUNK_VARIABLE]) if CHUNK_VARIABLE in os.environ else None
+    text = os.environ.get(CHUNK_VARIABLE)
+    return None if text is None else _parse_chunk_size(text)
+
+
+@cache  # one warning for each value in a process
+def _parse_chunk_size(text: str) -> int | None:
+    """Return a valid size; otherwise warn, since plain Flower would run such an app."""
+    with suppress(ValueError):
+        if int(text) > 0:
+            return int(text)
+    log(
+        WARNING,
+        "fl-lowrank: expected a positive number of bytes in %s, found %r, which is "
+        "ignored; write for example %d",
+        CHUNK_VARIABLE,
+        text,
+        MIN_CHUNK_BYTES,
+    )
+    return None
 
 
 def find_fixed_chunk_size() -> int | None:
-    """Return Flower's chunk size if messages must keep it, and None if they are cut.
+    """Return the chunk size of all messages, or None if it depends on the message.
 
-    Messages keep the size if the user has set it, or if Flower offers no way to cut.
+    The size is fixed if the user has set it, or if Flower offers no way to cut.
     """
     return read_chunk_variable() or (None if can_set_chunks() else MAX_CHUNK_BYTES)
 
@@ -64,19 +90,33 @@ def cut_into_chunks(messages: Iterable[Message]) -> list[Message]:
     chunk sizes in all of them, so that Flower uploads it only once.
     """
     messages = list(messages)
-    sizes = _choose_chunk_sizes(messages)
-    if not sizes or find_fixed_chunk_size() is not None:
+    sizes = _choose_chunk_sizes(filter(_may_cut, messages))
+    if not sizes or not can_set_chunks():
         return messages
     cutter = _Cutter(sizes)
-    return [cutter.cut_message(message) for message in messages]
+    return [cutter.cut_message(x) if _may_cut(x) else x for x in messages]
+
+
+def _may_cut(message: Message) -> bool:
+    """Return whether the installed Flower delivers the message in small chunks.
+
+    A SuperNode of Flower 1.33 to 1.35 uploads a chunk once for each array that has it.
+    The SuperLink refuses the repetition, and the reply is lost. Small chunks make that
+    likely: two arrays only need to agree in one place.
+    """
+    is_reply = bool(message.metadata.reply_to_message_id)
+    repeats_chunks = not is_older_than((1, 33)) and is_older_than((1, 36))
+    return not (is_reply and repeats_chunks)
 
 
 def _choose_chunk_sizes(messages: Iterable[Message]) -> dict[int, int]:
     """Return the chunk size of each array to cut, by the ``id`` of its bytes."""
-    sizes = dict[int, int]()
+    sizes, fixed_size = dict[int, int](), read_chunk_variable()
     for message in messages:
         arrays = _list_arrays(message)
-        size = compute_chunk_size(sum(len(array.data) for array in arrays))
+        size = fixed_size or compute_chunk_size(
+            sum(len(array.data) for array in arrays)
+        )
         for array in arrays:
             if read_largest_chunk(array) > size:
                 sizes[id(array.data)] = min(size, sizes.get(id(array.data), size))

@@ -8,6 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 
+import flwr
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
@@ -197,10 +198,48 @@ def test_flowers_variable_limits_the_arrays_in_a_config(value, limit, monkeypatc
     assert find_largest_config(limit) == 0  # packing adds a few bytes
 
 
-def test_nothing_is_cut_if_the_user_has_set_flowers_variable(monkeypatch):
+def test_an_array_below_the_users_chunk_size_is_not_cut(monkeypatch):
     monkeypatch.setenv(CHUNK_VARIABLE, str(5 * MIB))
     message = create_message(record_of(draw_array(MIB)))
     assert cut_into_chunks([message])[0] is message
+
+
+@pytest.mark.parametrize("size", [32 * KIB, 300 * KIB])
+def test_a_chunk_size_that_is_set_after_flowers_import_applies(size, monkeypatch):
+    monkeypatch.setenv(CHUNK_VARIABLE, str(size))
+    message = create_message(record_of(draw_array(100 * KIB), draw_array(400 * KIB, 1)))
+    (cut,) = cut_into_chunks([message])
+    assert find_largest(cut) == size
+    assert transmit(cut.content) == message.content
+
+
+@pytest.mark.parametrize("text", ["", "0", "-4096", "128k"])
+def test_an_invalid_chunk_size_is_ignored_with_one_warning(text, monkeypatch, caplog):
+    monkeypatch.setenv(CHUNK_VARIABLE, text)
+    message = create_message(record_of(draw_array(300 * KIB)))
+    for _ in range(2):
+        (cut,) = cut_into_chunks([message])
+        assert find_largest(cut) == 256 * KIB
+    assert caplog.text.count(f"{CHUNK_VARIABLE}, found {text!r}") == 1
+
+
+@pytest.mark.parametrize("variable", [None, str(256 * KIB)])
+@pytest.mark.parametrize(
+    ("version", "reply_chunk"),
+    [("1.32.1", 256), ("1.33.0", 300), ("1.35.2", 300), ("1.36.0", 256)],
+)
+def test_replies_are_not_cut_if_flower_would_upload_a_shared_chunk_twice(
+    version, reply_chunk, variable, monkeypatch
+):
+    request = create_message(record_of(draw_array(300 * KIB)))
+    internals.set_metadata(request, message_id="request")
+    reply = Message(request.content, reply_to=request)
+    monkeypatch.setattr(flwr, "__version__", version)
+    if variable is not None:
+        monkeypatch.setenv(CHUNK_VARIABLE, variable)
+    cut_request, cut_reply = cut_into_chunks([request, reply])
+    assert find_largest(cut_request) == 256 * KIB
+    assert find_largest(cut_reply) == reply_chunk * KIB
 
 
 @pytest.mark.parametrize("name", ["ArrayChunk", "_former_cache"])

@@ -17,6 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ..errors import InputError
 from ..sampling import spread_indices
 
 _BLOCK = 1 << 17  # entries per chunk, sized for the CPU cache
@@ -36,6 +37,21 @@ _POWERS = torch.tensor(
 def working_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype used for computation: float64 for float64, else float32."""
     return torch.float64 if dtype == torch.float64 else torch.float32
+
+
+def view_as_real(x: Tensor) -> Tensor:
+    """View complex values as pairs of reals in a new last dimension; keep others."""
+    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
+
+
+def require_real(who: str, dtype: torch.dtype) -> None:
+    """Raise `InputError` for a complex dtype, whose imaginary parts would be lost."""
+    if dtype.is_complex:
+        msg = (
+            f"{who}: expected real numbers, found {dtype}; pass complex values as "
+            "pairs of real numbers (torch.view_as_real)"
+        )
+        raise InputError(msg)
 
 
 def allocate(

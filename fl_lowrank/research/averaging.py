@@ -28,7 +28,7 @@ from ..model.codec import ModelCodec
 from ..model.compressed_sum import UpdateSum
 from ..model.feedback_setup import configure_feedback
 from ..model.reading import split_update
-from ..numerics.entries import working_dtype
+from ..numerics.entries import require_real, view_as_real, working_dtype
 from ..parsing.patterns import check_rules
 from ..parsing.scheduled import parse_scheduled
 from ..rng import stream
@@ -57,7 +57,8 @@ class CompressedMean:
     ----------
     like : Mapping[str, Tensor]
         Tensors with the names, shapes, dtypes and devices of the updates, such as the
-        parameters of a model.
+        parameters of a model. Complex values are compressed as pairs of real values,
+        in an additional last dimension.
     compressor : str
         A spec string: a compressor, or rules by tensor name such as
         ``"*.bias: f16(); *: powersgd(rank=4)"``. Settings may be schedules, in which
@@ -105,12 +106,14 @@ class CompressedMean:
         rank: int,
         seed: int = 0,
     ) -> None:
+        reals = {name: view_as_real(move_off_mps(x)) for name, x in like.items()}
         zeros = {
-            name: torch.zeros_like(move_off_mps(x), dtype=working_dtype(x.dtype))
-            for name, x in like.items()
+            name: torch.zeros_like(x, dtype=working_dtype(x.dtype))
+            for name, x in reals.items()
         }
         self.layout = layout_of(zeros)
-        self._like = {name: (x.device, x.dtype) for name, x in like.items()}
+        self._like = layout_of(like)
+        self._devices = {name: x.device for name, x in like.items()}
         self._work_devices = {name: x.device for name, x in zeros.items()}
         self._scheduled = parse_scheduled(compressor)
         for warning in check_rules("compressor", compressor, self.layout):
@@ -190,10 +193,7 @@ class CompressedMean:
         self._compressors = turn.compressors
         self._sent = None
         self.turn += 1
-        return {
-            name: x.to(self._like[name][1]).to(self._like[name][0])
-            for name, x in mean.items()
-        }
+        return {name: self._restore_form(name, x) for name, x in mean.items()}
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's state for a checkpoint; each worker saves its own.
@@ -233,8 +233,8 @@ class CompressedMean:
         self._sent = None
 
     def _working_copy(self, name: str, x: Tensor | None) -> Tensor:
-        """Validate a tensor of the update, and copy it to the working dtype."""
-        expected = self.layout[name]
+        """Validate a tensor of the update, and copy it to the real working dtype."""
+        expected, dtype = self._like[name], self.layout[name].dtype
         if x is None or tuple(x.shape) != expected.shape:
             msg = (
                 f"CompressedMean: tensor {name!r}: expected one of shape "
@@ -242,7 +242,18 @@ class CompressedMean:
                 "update must have the tensors that were passed as like="
             )
             raise InputError(msg)
-        return move_off_mps(x).detach().to(expected.dtype, copy=True)
+        if expected.dtype.is_complex:
+            dtype = dtype.to_complex()
+        else:
+            require_real(f"CompressedMean: tensor {name!r} is real in like=", x.dtype)
+        return view_as_real(move_off_mps(x).detach().to(dtype, copy=True))
+
+    def _restore_form(self, name: str, x: Tensor) -> Tensor:
+        """Give a tensor of the mean the shape, dtype and device of the updates."""
+        dtype = self._like[name].dtype
+        if dtype.is_complex:
+            x = torch.complex(*x.unbind(-1))
+        return x.to(dtype).to(self._devices[name])
 
     def _sum_messages(
         self, messages: Sequence[Buffer], own: int

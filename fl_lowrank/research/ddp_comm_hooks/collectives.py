@@ -34,7 +34,10 @@ class Collectives:
         self.num_bytes += x.nbytes
         work = dist.all_reduce(x.div_(self.size), group=self._group, async_op=True)
         assert work is not None  # None only if this process is not in the group
-        done: Future[Tensor] = work.get_future().then(lambda found: found.value()[0])
+        # The result of a complex tensor is a view as pairs of reals.
+        done: Future[Tensor] = work.get_future().then(
+            lambda found: found.value()[0].view(x.dtype).view(x.shape)
+        )
         return done
 
     def gather_numbers(

@@ -3,6 +3,7 @@
 # Without `from __future__ import annotations`: DDP compares the annotations of a hook
 # with the types themselves.
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -13,6 +14,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ProtocolError, SettingError, require_at_least, require_kind
+from ...numerics.entries import view_as_real
 from ...runtime.default_device import cpu_by_default
 from ...types import all_finite
 from ...wire.framing import checksum
@@ -67,6 +69,12 @@ class CompressionState:
     SettingError
         If a setting is out of range, or the compressor of some parameter is
         incompatible with the error-feedback method.
+
+    Warns
+    -----
+    UserWarning
+        If the model has ``skip_all_reduce_unused_params=True``, with which the hook can
+        hang.
     """
 
     def __init__(
@@ -83,6 +91,13 @@ class CompressionState:
         require_at_least(
             "CompressionState", "start_compression_iter", start_compression_iter, 0
         )
+        if getattr(model, "skip_all_reduce_unused_params", False):  # new after 2.6
+            msg = (
+                "CompressionState: the model has skip_all_reduce_unused_params=True. "
+                "The hook waits for the last bucket of each step, so backward() hangs "
+                "if DDP skips that bucket; omit the option"
+            )
+            warnings.warn(msg, stacklevel=2)
         self.start_compression_iter = start_compression_iter
         self.iteration = 0
         self.bytes_dense = 0
@@ -164,7 +179,7 @@ class CompressionState:
         if bucket.index() == 0:  # an earlier step may have been aborted halfway
             self._waiting = []
         names = [self._names[parameter] for parameter in bucket.parameters()]
-        gradients = dict(zip(names, bucket.gradients(), strict=True))
+        gradients = dict(zip(names, _view_gradients(bucket), strict=True))
         devices = None if buffer.device.type == "cpu" else [buffer.device]
         reduced = torch.futures.Future[Tensor](devices=devices)
         self._waiting.append(_Bucket(buffer, gradients, reduced))
@@ -219,7 +234,7 @@ class CompressionState:
     ) -> tuple[bytes, list[int]]:
         """Encode this process's message; return it with all processes' sizes."""
         data, size, error = b"", _NOT_FINITE, None
-        if all(all_finite(bucket.buffer) for bucket in buckets):
+        if all(all_finite(view_as_real(bucket.buffer)) for bucket in buckets):
             gradients = _gradients(buckets)
             if self._scaler is not None:
                 scale = self._scaler.get_scale()
@@ -251,6 +266,22 @@ def compression_hook(
     Register the hook with ``model.register_comm_hook(state, compression_hook)``.
     """
     return state._reduce(bucket)
+
+
+def _view_gradients(
+    bucket: dist.GradBucket,  # type: ignore[name-defined]  # missing from the stubs
+) -> list[Tensor]:
+    """Return a view of the bucket's buffer for each of its parameters.
+
+    The parameters of a bucket have one dtype. Newer versions of PyTorch store complex
+    gradients in a real buffer, and ``bucket.gradients()`` then covers only half of it.
+    """
+    parameters = bucket.parameters()
+    if not parameters[0].is_complex():
+        return list(bucket.gradients())
+    values = bucket.buffer().view(parameters[0].dtype)
+    parts = values.split([x.numel() for x in parameters])
+    return [part.view(x.shape) for part, x in zip(parts, parameters, strict=True)]
 
 
 def _gradients(buckets: Sequence[_Bucket]) -> dict[str, Tensor]:

@@ -163,3 +163,49 @@ def test_gradients_may_be_on_a_gpu(feedback: str) -> None:
         saved = gpu_worker.state_dict()
         memory = {k: x.cpu() for k, x in saved["memory"].items()}
         gpu_worker.load_state_dict(saved | {"memory": memory})
+
+
+def complex_update(worker: int, step: int = 0) -> dict[str, Tensor]:
+    """Return a transposed conjugate view, a real tensor and a complex128 scalar."""
+    real, imag = update(worker, step), update(worker, step + 100)
+    return {
+        "matrix": torch.complex(real["matrix"], imag["matrix"]).mH,
+        "bias": real["bias"][:29],
+        "scalar": torch.complex(real["scalar"].double(), imag["scalar"].double()),
+    }
+
+
+def test_complex_updates_are_averaged() -> None:
+    one, other = complex_update(0), complex_update(1)
+    group = [fll.CompressedMean(one, "identity()", rank=rank) for rank in range(2)]
+    expected = {name: (one[name] + other[name]) / 2 for name in SHAPES}
+    torch.testing.assert_close(exchange(group, [one, other]), expected)
+
+
+@pytest.mark.parametrize("feedback", ["ef", "ef(precision=float16)", "ef21"])
+def test_complex_updates_are_sent_and_resumed_like_pairs(feedback: str) -> None:
+    def to_pairs(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        return {
+            name: torch.stack((x.real, x.imag), -1) if x.is_complex() else x
+            for name, x in tensors.items()
+        }
+
+    like = complex_update(0)
+    paired = fll.CompressedMean(to_pairs(like), TOPK, feedback, rank=0)
+    mean = fll.CompressedMean(like, TOPK, feedback, rank=0)
+    for step in range(2):
+        data = mean.encode(complex_update(0, step))
+        assert data == paired.encode(to_pairs(complex_update(0, step)))
+        found = to_pairs(mean.decode([data]))
+        torch.testing.assert_close(found, paired.decode([data]), rtol=0, atol=0)
+        saved = mean.state_dict()
+        mean = fll.CompressedMean(like, TOPK, feedback, rank=0)
+        mean.load_state_dict(saved)
+
+
+def test_a_real_update_fits_a_complex_tensor_but_not_the_reverse() -> None:
+    real, complex_ = {"x": torch.tensor([1.0, 2.0])}, {"x": torch.tensor([1j, 2j])}
+    mean = fll.CompressedMean(complex_, "identity()", rank=0)
+    assert mean.decode([mean.encode(real)])["x"].tolist() == [1 + 0j, 2 + 0j]
+    with pytest.raises(InputError, match=r"'x' is real in like=.*complex64"):
+        fll.CompressedMean(real, "identity()", rank=0).encode(complex_)

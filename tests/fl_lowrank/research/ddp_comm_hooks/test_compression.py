@@ -263,6 +263,69 @@ def test_accumulated_gradients_are_sent_once(processes: Processes) -> None:
         torch.testing.assert_close(found, expected)
 
 
+class Complex(Given):
+    """A model with complex and real parameters, whose gradients equal its inputs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.conv = nn.Parameter(torch.zeros(SHAPES["conv"], dtype=torch.complex64))
+        self.wide = nn.Parameter(torch.zeros(90, 40, dtype=torch.complex64).T)
+        self.scalar = nn.Parameter(torch.zeros((), dtype=torch.complex128))
+
+    def forward(self, gradients: Mapping[str, Tensor]) -> Tensor:
+        named = self.named_parameters()
+        return sum((p * gradients[name].conj()).real.sum() for name, p in named)
+
+
+def train_complex(rank: int, compressor: str | None) -> tuple[Steps, int, int]:
+    """Return the gradients, and the dense and sent bytes; None means plain DDP.
+
+    Step 0 is a warm-up, and step 2 has an infinite imaginary part in process 1.
+    """
+    model = DistributedDataParallel(Complex())
+    state = CompressionState(model, compressor or TOPK, start_compression_iter=1)
+    if compressor is not None:
+        model.register_comm_hook(state, compression_hook)
+    found = []
+    for step in range(4):
+        real, imag = gradient(rank, step), gradient(rank, step + 4)
+        if (rank, step) == (1, 2):
+            imag["wide"][-1, -1] = torch.inf
+        inputs = {name: torch.complex(real[name], imag[name]) for name in SHAPES}
+        gradients = backward(model, inputs)
+        assert bool(gradients["wide"].isfinite().all()) == (step != 2)
+        if step != 2:
+            found.append(gradients)
+    return found, state.bytes_dense, state.bytes_sent
+
+
+def test_complex_gradients_are_averaged(processes: Processes) -> None:
+    (plain, _, _), _ = processes.run(train_complex, None)
+    step_bytes = sum(p.nbytes for p in Complex().parameters())
+    for found, dense, sent in processes.run(train_complex, "identity()"):
+        torch.testing.assert_close(found, plain, rtol=1e-6, atol=1e-6)
+        assert dense == 4 * step_bytes
+        assert sent == pytest.approx(dense, rel=0.01)
+    (one, _, sent), (other, _, _) = processes.run(train_complex, TOPK)
+    assert_same(one, other)
+    assert sent < 2.1 * step_bytes  # two steps are uncompressed
+
+
+def train_with_skipping(rank: int) -> dict[str, Tensor]:
+    model = DistributedDataParallel(Given(), skip_all_reduce_unused_params=True)
+    with pytest.warns(UserWarning, match="skip_all_reduce_unused_params=True.*hangs"):
+        state = CompressionState(model, "identity()")
+    model.register_comm_hook(state, compression_hook)
+    return backward(model, gradient(rank, 0))
+
+
+def test_skipping_unused_parameters_warns_and_still_trains(
+    processes: Processes,
+) -> None:
+    for found in processes.run(train_with_skipping):
+        torch.testing.assert_close(found, mean_gradient(0))
+
+
 def error_for_fault(rank: int, fault: str) -> str:
     """Inject a fault into process 1, and return this process's error message."""
     settings: dict[str, Any] = {"feedback": "ef(precision=float16)"}

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from ..errors import InputError, WireError
+from ..numerics.entries import require_real
 from ..numerics.partial_sums import add_all, merge_addends
 from ..rng import stream
 from ..runtime.default_device import cpu_by_default
@@ -88,6 +89,7 @@ def accumulate(
         decoded; ``out`` is then unchanged. Also if the sum overflows, which leaves
         ``out`` invalid.
     """
+    require_real("accumulate", out.dtype)
     parts = list(zip(map(addend, payloads), weights, strict=True))
     # A tensor from inference mode can be modified only in that mode.
     with torch.inference_mode() if out.is_inference() else nullcontext():

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from ..errors import SettingError
+from ..numerics.entries import require_real
 from ..runtime import extras
 
 if TYPE_CHECKING:
@@ -133,7 +134,9 @@ class Topology:
         """
         first, second = self.ends()
         ones = torch.ones(len(self.edges), dtype=torch.float64, device="cpu")
-        w = ones if weights is None else weights.to(torch.float64)
+        w = ones if weights is None else weights
+        require_real("laplacian", w.dtype)
+        w = w.to(torch.float64)
         n = self.num_nodes
         out = torch.zeros(n, n, dtype=torch.float64, device="cpu")
         for i, j in ((first, second), (second, first)):

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
+from ...numerics.entries import require_real
 from ...rng import Rng
 from ...types import (
     Compressor,
@@ -231,6 +232,8 @@ class Waterfill(Compressor):
     ) -> tuple[Payload, State]:
         """Encode several tensors in one payload, with a shared quantization step."""
         del rng
+        for x in tensors:
+            require_real(self.name, x.dtype)
         if self.relative is not None:
             return relative_payload(tensors, self.relative), state
         return self.encode_with(JointQuantizer(tensors), state)

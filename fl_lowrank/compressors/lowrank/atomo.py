@@ -20,6 +20,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from ...numerics.entries import require_real
 from ...numerics.linalg import decompose
 from ...rng import Rng
 from ...types import Exact, Guarantee, Shape, State, Unbiased
@@ -115,6 +116,7 @@ class Atomo(LowRank):
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
         """Sample triples, and split each singular value evenly between the factors."""
+        require_real(self.name, matrix.dtype)
         u, s, vh = decompose("svd", matrix, full_matrices=False)
         chances = probabilities(s.to(torch.float64), rank)
         start = float(rng.child("atomo").uniform(1)[0])

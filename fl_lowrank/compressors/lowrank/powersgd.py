@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
+from ...numerics.entries import require_real
 from ...numerics.linalg import orthonormal, truncated_svd
 from ...numerics.products import product
 from ...rng import Rng
@@ -87,6 +88,7 @@ class PowerSgd(LowRank):
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
         """Iterate from the warm start, or from a Gaussian one."""
+        require_real(self.name, matrix.dtype)
         n = matrix.shape[1]
         start = state.get("right")
         share = rank / min(matrix.shape)

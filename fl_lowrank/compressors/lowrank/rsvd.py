@@ -18,6 +18,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from ...errors import SettingError
+from ...numerics.entries import require_real
 from ...numerics.linalg import range_finder, squared_norm, truncated_svd
 from ...numerics.products import product
 from ...rng import Rng
@@ -79,6 +80,7 @@ class Rsvd(ByEnergy):
         self, matrix: Tensor, rank: int, state: State, rng: Rng
     ) -> tuple[Tensor, Tensor, State]:
         """Find an approximate range, then compute a truncated SVD within it."""
+        require_real(self.name, matrix.dtype)
         matrix = self._widen(matrix)
         allowed = self.allowed(matrix)
         most = min(matrix.shape)

@@ -25,7 +25,12 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError
-from ...numerics.entries import largest_magnitude, normalised, working_dtype
+from ...numerics.entries import (
+    largest_magnitude,
+    normalised,
+    require_real,
+    working_dtype,
+)
 from ...numerics.linalg import squared_norm, truncated_svd
 from ...numerics.partial_sums import Addend, Factors
 from ...numerics.products import exact_product
@@ -244,4 +249,5 @@ class Svd(ByEnergy):
     ) -> tuple[Tensor, Tensor, State]:
         """Compute the truncated SVD."""
         del rng
+        require_real(self.name, matrix.dtype)
         return *truncated_svd(self._widen(matrix), rank, self.allowed(matrix)), state

@@ -27,7 +27,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from ...numerics.entries import working_dtype
+from ...numerics.entries import require_real, working_dtype
 from ...numerics.linalg import dominant_basis, squared_norm
 from ...numerics.products import exact_product
 from ...types import Coding, Kind, Payload, Shape
@@ -95,6 +95,7 @@ class TensorTrain(TensorFormat):
         x: Tensor, most: int, allowed: float
     ) -> tuple[list[int], tuple[Tensor, ...]]:
         """Split off one core at a time by a truncated SVD."""
+        require_real(TensorTrain.name, x.dtype)
         cores, ranks = [], [1]
         start, rest = squared_norm(x), x.reshape(1, -1)
         for k, n in enumerate(x.shape[:-1]):

@@ -25,7 +25,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from ...numerics.entries import working_dtype
+from ...numerics.entries import require_real, working_dtype
 from ...numerics.linalg import dominant_basis, squared_norm
 from ...numerics.products import exact_product
 from ...types import Coding, Kind, Payload, Shape
@@ -97,6 +97,7 @@ class Tucker(TensorFormat):
         x: Tensor, most: int, allowed: float
     ) -> tuple[list[int], tuple[Tensor, ...]]:
         """Project each dimension in turn, moving it from the front to the back."""
+        require_real(Tucker.name, x.dtype)
         bases, ranks = [x.new_empty(0)], []
         start, core = squared_norm(x), x.reshape(-1)
         for k, n in enumerate(x.shape):

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from ...model.exact_arrays import split_lossy_and_exact
+from ...numerics.entries import require_real
 from ...wire.payloads import Layout, TensorLayout
 from .choco import rows_as_tensors
 
@@ -38,6 +39,8 @@ class Rows:
     """
 
     def __init__(self, layout: Layout, patterns: Iterable[str] = ()) -> None:
+        for name, tensor in layout.items():
+            require_real(f"Rows: array {name!r}", tensor.dtype)
         self.layout = dict(layout)
         self.parameters, exact = split_lossy_and_exact(layout, patterns)
         self.statistics = {n: t for n, t in exact.items() if t.dtype.is_floating_point}
@@ -73,6 +76,8 @@ class Rows:
 
     def join(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Flatten the arrays of a model to a row of shape (size,)."""
+        for name in self.mixed:
+            require_real(f"Rows: array {name!r}", tensors[name].dtype)
         parts = [tensors[name].reshape(-1).to(self.dtype) for name in self.mixed]
         return torch.cat(parts) if parts else torch.zeros(0, dtype=self.dtype)
 

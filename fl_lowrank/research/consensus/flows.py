@@ -14,6 +14,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from ...numerics.entries import require_real
 from ..mixing.edge_exchange import average_pairs
 from ..mixing.weights import Mixing
 from ..topology import Topology
@@ -114,6 +115,7 @@ class Pairs:
     def of(self, public: Tensor, num_parameters: int, edges: Tensor) -> Tensor:
         """See `Flows.of`."""
         del num_parameters
+        require_real("Pairs", public.dtype)
         flows = torch.zeros_like(public, dtype=torch.float64)
         if len(edges):  # compute only for the endpoints of these edges
             ends = torch.cat([ends[edges] for ends in self.topology.ends()])

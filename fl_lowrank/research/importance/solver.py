@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ...errors import InputError, SettingError
-from ...numerics.entries import working_dtype
+from ...numerics.entries import require_real, working_dtype
 from ...types import Tensors
 from .domains import Domain, Simplex
 
@@ -83,11 +83,14 @@ def solve(
     ------
     InputError
         If no parameter has a gradient, or if a gradient has the wrong shape or is not
-        finite at the start.
+        finite at the start. Also if an updated tensor is complex.
     """
     if num_gradients < 2:
         msg = f"solve: expected num_gradients of at least 2, found {num_gradients}"
         raise SettingError(msg)
+    for tensors in (x, step, start or {}):
+        for name in tensors.keys() & step.keys():
+            require_real(f"solve: tensor {name!r}", tensors[name].dtype)
     solver = _Solver(x, step, gradient, domain or Simplex(), per_tensor)
     return solver.run(start or {}, num_gradients)
 
@@ -230,6 +233,7 @@ def _convert_gradient(name: str, gradient: object, step: Tensor) -> Tensor:
     if isinstance(gradient, np.ndarray) and gradient.dtype.kind == "f":
         gradient = torch.from_numpy(gradient.copy())
     if isinstance(gradient, Tensor) and gradient.shape == step.shape:
+        require_real(f"solve: the gradient of {name!r}", gradient.dtype)
         return gradient.detach().to(step).to_dense()
     found = f"a {type(gradient).__name__}"
     if isinstance(gradient, Tensor):

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from ...errors import SettingError, require_kind
+from ...numerics.entries import require_real
 from ...runtime import extras
 from ..topology import Topology
 from .edge_exchange import Matching, exchange, flow
@@ -49,6 +50,7 @@ class Mixing:
 
     def __post_init__(self) -> None:
         _require_topology(self.topology)
+        require_real("mixing", torch.as_tensor(self.weights, device="cpu").dtype)
         weights = torch.as_tensor(self.weights, dtype=torch.float64, device="cpu")
         edges = len(self.topology.edges)
         if weights.shape != (edges,) or not bool(weights.isfinite().all()):
@@ -117,6 +119,7 @@ class Mixing:
             float64, shape (n, d), on the device of ``public``. The rows sum to 0, up to
             float64 rounding.
         """
+        require_real("Mixing.flow", public.dtype)
         return flow(public, self._matchings(public, active, rate, torch.float64))
 
     def _matchings(

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from ...compressors import decoders
+from ...numerics.entries import require_real
 from ...types import Compressor, Contractive, Unbiased
 from .examples import fresh, gaussian, relative, require, rng_for, rounding
 
@@ -97,6 +98,7 @@ def check_guarantee_on(compressor: Compressor, x: Tensor, name: str = "x") -> No
     AssertionError
         If `Unbiased` or `Contractive` is declared for the shape, and does not hold.
     """
+    require_real("check_guarantee_on", x.dtype)
     guarantee = compressor.guarantee(tuple(x.shape))
     if isinstance(guarantee, Unbiased):
         draws = check_mean_on(compressor, x, name)

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ...errors import InputError
+from ...numerics.entries import view_as_real
 from ...runtime.mps import move_off_mps
 from ..limits import MAX_ENTRIES
 
@@ -59,7 +60,7 @@ def as_sent(name: str, array: Array) -> Tensor:
         x = x.to_dense()
     if x.is_quantized:
         x = x.dequantize()
-    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
+    return view_as_real(x)
 
 
 def is_mask(x: Tensor) -> bool:
@@ -68,6 +69,7 @@ def is_mask(x: Tensor) -> bool:
     A tensor counts as a mask if all its infinities are negative, or if all its finite
     values are equal.
     """
+    x = view_as_real(x)
     if x.isnan().any() or not x.isinf().any():
         return False
     others = x[x.isfinite()]

@@ -19,7 +19,8 @@ _LOGGED_KEY = "fl-lowrank-told"
 #: The same map for simulations, whose clients share this process.
 _logged: dict[str, str] = {}
 #: The Context holds several copies of the model, and a SuperNode has only seconds to
-#: save it. The size at which that fails depends on the machine's speed and load.
+#: save it. The size at which that fails depends on the machine's speed and load, and
+#: lies between about 20 MB and 300 MB.
 _MAX_MODEL_BYTES = 50_000_000
 _TOO_LARGE = (
     "ContextHome is meant for models of at most %.0f MB, but this model has %.1f MB. "

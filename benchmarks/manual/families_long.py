@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from statistics import median
 
@@ -53,13 +52,6 @@ def measure(setting: str, seed: int, **overrides: str) -> Figures:
     return figures
 
 
-def _label_row(setting: str) -> str:
-    """Return a setting's name, with the first parameter of its spec string."""
-    uplink = str(FAMILIES_LONG.settings[setting].get("uplink", ""))
-    parameter = re.search(r"\w+=[\d.]+", uplink)
-    return setting if parameter is None else f"{setting}, `{parameter[0]}`"
-
-
 def _format_row(results: Results, setting: str) -> dict[str, str]:
     """Return the cells of a setting's row, by heading."""
     accuracy, loss, up, down = (
@@ -69,7 +61,7 @@ def _format_row(results: Results, setting: str) -> dict[str, str]:
     gap = format_mean(list_gaps(results, setting), "+.2f")
     uplink_ratio, total_ratio = format_ratios(results, setting)
     return {
-        "Method": _label_row(setting),
+        "Method": setting,
         "Accuracy": f"{accuracy:.2f}%",
         "Difference (pp)": "" if setting == BASELINE else gap,
         "Final test loss": f"{loss:.3f}",
@@ -87,7 +79,7 @@ def tabulate(results: Results) -> str:
 
 
 def tabulate_highlights(results: Results) -> str:
-    """Return the README's table, which names the methods without their parameters."""
+    """Return the README's table: the accuracy and the total ratio of six methods."""
     headings = "Method", "Accuracy", "Total ratio"
     rows = (
         _format_row(results, setting) | {"Method": title}

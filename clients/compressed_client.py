@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from logging import WARNING
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
@@ -9,8 +10,10 @@ from flwr.app import Context
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.compatibility import missing_error
+from fl_lowrank.flower.internals import calling_frames, owner_of
 
 from .compression import CompressionMod
+from .run_log import log_once
 from .storage import Home
 
 #: Most characters of a name; the server accepts client keys of up to 128.
@@ -18,6 +21,17 @@ _MAX_NAME = 100
 #: The apps' clients that have been given a model in any run, by ID, since they need not
 #: be hashable. A wrapper cannot remember that: ``client_fn`` builds one per message.
 _has_model = WeakValueDictionary[int, object]()
+#: The arguments that the wrapper passes to its mod, with the values that set nothing.
+_UNSET: dict[str, tuple[object, ...]] = {
+    "initial_arrays": (None, False),
+    "gradient": (None,),
+    "memory": ("auto",),
+    "device": ("auto",),
+}
+_IGNORED = (
+    "CompressedClient: the CompressionMod of the ClientApp compresses in place of this "
+    "wrapper, which therefore ignores {}. Instead, {}"
+)
 
 if TYPE_CHECKING:
     from fl_lowrank.legacy.client import ClientWithMod
@@ -47,7 +61,8 @@ class CompressedClient(ClientWithMod):
     wrapper.
 
     A ``ClientApp`` can use ``mods=[CompressionMod()]`` instead, and must do so if its
-    other mods read the model, as those for differential privacy do.
+    other mods read the model, as those for differential privacy do. If an app has
+    both, only the mod's arguments take effect, and the wrapper warns of its own.
 
     Parameters
     ----------
@@ -113,13 +128,49 @@ class CompressedClient(ClientWithMod):
     def fit(self, ins: Any) -> Any:
         """Restore the global model, train it, and compress the update."""
         self._record_model()
+        self._warn_of_ignored_settings()
         return super().fit(ins)
 
     def evaluate(self, ins: Any) -> Any:
         """Restore the global model and evaluate it."""
         self._record_model()
+        self._warn_of_ignored_settings()
         return super().evaluate(ins)
 
     def _record_model(self) -> None:
         owner = self._get_owner()
         _has_model[id(owner)] = owner
+
+    def _warn_of_ignored_settings(self) -> None:
+        """Warn once of the settings that differ from those of an outer mod.
+
+        That mod serves all requests, so this wrapper's own mod never sees one.
+        """
+        callers = map(owner_of, calling_frames())
+        outer = next((x for x in callers if isinstance(x, CompressionMod)), None)
+        if outer is None:
+            return
+        ignored = [
+            f"{name}="
+            for name, unset in _UNSET.items()
+            if _read_setting(self._mod, name)
+            not in (*unset, _read_setting(outer, name))
+        ]
+        remedies = []
+        if ignored:
+            arguments = ", ".join(f"{name}..." for name in ignored)
+            remedies.append(f"write mods=[CompressionMod({arguments})]")
+        context = self._find_flower_context()
+        partition = None if context is None else context.node_config.get("partition-id")
+        if self._name not in (None, str(partition)):
+            ignored.append("name=")
+            remedies.append("name the client by partition-id in its node config")
+        if ignored:
+            text = _IGNORED.format(", ".join(ignored), ", and ".join(remedies))
+            log_once(context, WARNING, text)
+
+
+def _read_setting(mod: CompressionMod, name: str) -> object:
+    """Return a mod's setting; a storage backend as a value that can be compared."""
+    value = getattr(mod, name)
+    return (type(value), vars(value)) if isinstance(value, Home) else value

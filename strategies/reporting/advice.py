@@ -369,7 +369,7 @@ class Advice:
             return []
         lines = list_advised_lines(
             is_legacy=self.is_legacy,
-            has_mod=not self.is_legacy,
+            has_mod=None if self.is_legacy else True,
             is_secure=self.is_secure,
         )
         option = overrides.active.initial_model_option

@@ -32,9 +32,13 @@ class InitialCost(NamedTuple):
 
 
 def list_advised_lines(
-    *, is_legacy: bool, has_mod: bool, is_secure: bool = False
+    *, is_legacy: bool, has_mod: bool | None, is_secure: bool = False
 ) -> list[str]:
-    """Return the code with which the server and the clients build the initial model."""
+    """Return the code with which the server and the clients build the initial model.
+
+    ``has_mod`` is None if the clients may have either the mod or the wrapper. The mod
+    then comes first, since it makes the wrapper's arguments ineffective.
+    """
     server = [
         "from flwr.app import ArrayRecord",
         f"model = {_CALL}",
@@ -50,13 +54,21 @@ def list_advised_lines(
             "parameters = ndarrays_to_parameters(weights)",
             "strategy = Compressed(FedAvg(initial_parameters=parameters))",
         ]
-    client = [f"client = CompressedClient(client, {_ARGUMENT})"]
+    mod = f"mod = CompressionMod({_ARGUMENT})"
+    wrapper = f"client = CompressedClient(client, {_ARGUMENT})"
     if has_mod or is_secure:
         mods = "mod, secaggplus_mod" if is_secure else "mod"
+        app = f"app = ClientApp({'client_fn, ' if is_legacy else ''}mods=[{mods}])"
+        client = [mod, app]
+    elif has_mod is None:
         client = [
-            f"mod = CompressionMod({_ARGUMENT})",
-            f"app = ClientApp({'client_fn, ' if is_legacy else ''}mods=[{mods}])",
+            "# If the ClientApp's mods include CompressionMod, replace it by this one:",
+            mod,
+            "# Otherwise, wrap the client:",
+            wrapper,
         ]
+    else:
+        client = [wrapper]
     return [
         "# Both ends need the same seed, and a sweep over seeds must vary it.",
         "# On the server. Net stands for what builds or loads your model.",

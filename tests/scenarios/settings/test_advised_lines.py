@@ -115,6 +115,21 @@ def test_the_lines_for_a_legacy_client_app_save_the_first_download():
     assert strategy.ledger.round(1)["bytes_down"] < 2000
 
 
+def test_the_log_advises_the_mod_before_the_wrapper(caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    run_legacy_api(*USUAL[run_legacy_api])
+    (advice,) = [x for x in caplog.messages if "the initial model makes up" in x]
+    assert re.findall(r"(\w+)\(.*initial_arrays=", advice) == [
+        "CompressionMod",
+        "CompressedClient",
+    ]
+    server, client = split_lines(advice)
+    strategy = execute(server, FedAvg=legacy.FedAvg)["strategy"]
+    mod = execute(client, client=Tuner())["mod"]
+    run_server_app(strategy, ClientApp(lambda context: Tuner().to_client(), [mod]), 1)
+    assert strategy.ledger.round(1)["bytes_down"] < 2000
+
+
 class LikeKeras:
     """Keras is no dependency. Its models are callable, and have ``get_weights``."""
 

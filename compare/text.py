@@ -14,7 +14,7 @@ from .measurements import Measurements
 from .next_steps import list_next_steps
 from .phrases import describe_saving, format_count
 from .record import CONTROL, PLAIN
-from .verdict import judge_setting, list_violations
+from .verdict import judge_setting, list_cited_metrics, list_violations
 
 _MAX_METRICS = 10
 _MAX_WARNINGS = 3
@@ -47,7 +47,7 @@ def format_report(comparison: Measurements) -> str:
 
 
 def _select_rows(comparison: Measurements, effects: Mapping[str, Effect]) -> list[str]:
-    """Return the metrics that have a tolerance, and those that have moved most."""
+    """Return the metrics that have a tolerance, decide a verdict, or moved most."""
     metrics = effects[PLAIN].metrics
 
     def measure_change(name: str) -> float:
@@ -62,12 +62,14 @@ def _select_rows(comparison: Measurements, effects: Mapping[str, Effect]) -> lis
             return math.inf
         return max(gaps) / (abs(metrics[name]) + max(gaps)) if any(gaps) else 0.0
 
-    limited = comparison.match_tolerances()
+    required = set(comparison.match_tolerances())
+    for setting in comparison.runs.keys() - {PLAIN}:
+        required.update(list_cited_metrics(comparison, setting))
     constant = comparison.list_constant_metrics()
     names = [name for name in metrics if name not in constant]
     names.sort(key=lambda x: not find_direction(x, comparison.directions))
     moved = sorted(names, key=measure_change, reverse=True)[:_MAX_METRICS]
-    return [name for name in names if name in limited or name in moved]
+    return [name for name in names if name in required or name in moved]
 
 
 def _list_rows(

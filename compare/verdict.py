@@ -76,12 +76,14 @@ class _Findings:
     """What the runs of a setting show, with the evidence of the main metric first.
 
     ``obstacle`` says why the setting cannot be cleared, whatever its metrics are.
+    ``missing`` has the metrics that the setting's runs do not report as plain Flower's.
     """
 
     evidence: list[Evidence]
     losses: list[Evidence]
     num_lost_replies: int
     obstacle: str
+    missing: list[str]
 
     @property
     def metrics(self) -> list[str]:
@@ -103,8 +105,8 @@ def judge_setting(results: Measurements, name: str) -> Verdict:
         parts.append(f"That is worse than plain Flower; try {alternative}.")
     elif findings.obstacle:
         parts.append(f"The quality cannot be judged: {findings.obstacle}.")
-    elif unknown := [x for x in findings.losses if not x.direction]:
-        parts.append(_ask_for_direction(min(unknown, key=_rank_harm)))
+    elif unknown := _list_undirected_losses(findings):
+        parts.append(_ask_for_direction(unknown[0]))
     elif not any(x.measures_quality for x in findings.evidence):
         parts.append("The quality cannot be judged: no metric has a known direction.")
         parts.append("Report a loss or an accuracy, or pass --direction METRIC=higher.")
@@ -118,6 +120,24 @@ def judge_setting(results: Measurements, name: str) -> Verdict:
     elif findings.evidence and effect.num_seeds == 1:
         parts.append("This is one run." if kind == "worse" else _ONE_RUN)
     return Verdict(kind, " ".join(parts))
+
+
+def list_cited_metrics(results: Measurements, name: str) -> list[str]:
+    """Return the metrics that a setting's verdict rests on, which the table must show.
+
+    The verdict weighs all metrics, since one that has moved little may still be harmed.
+    """
+    findings = _collect_findings(results, name)
+    if findings is None:
+        return []
+    cited = [
+        *findings.evidence[:1],
+        *_select_deciding_metrics(findings),
+        *_list_undirected_losses(findings)[:1],
+        *_list_uncertain_metrics(findings)[:1],
+        *[x for x in findings.evidence if x.shows_training][:1],
+    ]
+    return findings.missing[:1] + [x.metric for x in cited]
 
 
 def list_violations(results: Measurements) -> Iterator[str]:
@@ -162,7 +182,7 @@ def _collect_findings(results: Measurements, name: str) -> _Findings | None:
         obstacle = "the app reports no finite metric that training changes"
     elif pairs[0][0].num_federations > 1:
         obstacle = "only the script's last federation is compared"
-    return _Findings(evidence, losses, count_lost_replies(pairs), obstacle)
+    return _Findings(evidence, losses, count_lost_replies(pairs), obstacle, [*missing])
 
 
 def _select_metrics(results: Measurements) -> list[str]:
@@ -225,6 +245,20 @@ def _select_deciding_metrics(findings: _Findings) -> list[Evidence]:
     return list({x.metric: x for x in deciding + unknown[:1]}.values())
 
 
+def _list_undirected_losses(findings: _Findings) -> list[Evidence]:
+    """Return the measurable changes that may be gains, the largest first."""
+    return sorted((x for x in findings.losses if not x.direction), key=_rank_harm)
+
+
+def _list_uncertain_metrics(findings: _Findings) -> list[Evidence]:
+    """Return the metrics whose noise is unknown, or could hide too large a loss."""
+    return [
+        x
+        for x in findings.evidence
+        if x.margin is None or x.possible_loss > x.acceptable_loss
+    ]
+
+
 def _rank_harm(found: Evidence) -> tuple[bool, float]:
     """Return a key that sorts the largest relative loss on held-out data first."""
     return is_training_metric(found.metric), -found.harm / found.scale
@@ -259,14 +293,14 @@ def _has_improved(found: Evidence) -> bool:
 
 def _bound_loss(findings: _Findings) -> tuple[_Kind, str]:
     """Judge a setting without a measurable loss, by the loss that could hide."""
-    for found in findings.evidence:
+    if uncertain := _list_uncertain_metrics(findings):
+        found = uncertain[0]
         name = name_metric(found.metric, findings.metrics)
         if found.margin is None:
             return "undecided", f"Only one seed reports {name}; use more seeds."
-        if found.possible_loss > found.acceptable_loss:
-            amount = format_amount(found, found.possible_loss)
-            text = f"The noise could hide up to {amount} in {name}; use more seeds."
-            return "undecided", text
+        amount = format_amount(found, found.possible_loss)
+        text = f"The noise could hide up to {amount} in {name}; use more seeds."
+        return "undecided", text
     if not any(x.shows_training for x in findings.evidence):
         return "undecided", (
             "Plain Flower itself improves no metric beyond the noise; train and "

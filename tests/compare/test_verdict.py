@@ -136,6 +136,30 @@ def test_the_table_has_what_has_moved_or_has_a_tolerance():
     assert "server steps" in table
 
 
+@pytest.mark.parametrize(
+    ("recalls", "words"),
+    [
+        pytest.param([0.7, 0.7, 0.7], "recall is 10.0 points lower", id="worse"),
+        pytest.param([0.7, 0.8, 0.9], "points in the recall", id="noisy"),
+        pytest.param([None] * 3, "recall", id="missing"),
+    ],
+)
+def test_the_table_has_the_metrics_that_a_verdict_cites(recalls, words):
+    comparison = compare([0, 0, 0])
+    pairs = comparison.list_pairs("x")
+    for (plain, run), recall in zip(pairs, recalls, strict=True):
+        plain.report("server", 2, {f"loss_{i}": 1 for i in range(10)} | {"recall": 0.8})
+        run.report("server", 2, {f"loss_{i}": 0.1 for i in range(10)})  # large gains
+        if recall is not None:
+            run.report("server", 2, {"recall": recall})
+    sentence = comparison.verdicts["x"].sentence
+    assert "Accuracy" in sentence
+    assert words in sentence
+    table = str(comparison).split("\n\n")[1]
+    assert METRIC in table
+    assert "server recall" in table
+
+
 def test_each_metric_gets_a_plot_whatever_its_name(tmp_path):
     comparison = compare([0])
     for (run,) in comparison.runs.values():

@@ -105,13 +105,14 @@ def run_job(
         copy = workspace.copy_to(folder / "app")
         stack.callback(workspace.check_neighbors, folder)
         relocation = Relocation(workspace.folder, copy, frozenset(workspace.skipped))
-        environment = _prepare_folder(folder, job, relocation)
+        directory = workspace.locate_start(copy)
+        environment = _prepare_folder(folder, job, relocation) | {"PWD": str(directory)}
         log = log or folder / "run.log"
         processes = []
         for name in ("server", *job.name_client_processes()):
             stem = log.stem if name == "server" else f"{log.stem}-{name}"
             process = _Process(
-                name, copy, environment, log.with_stem(stem.replace(" ", "-"))
+                name, directory, environment, log.with_stem(stem.replace(" ", "-"))
             )
             stack.callback(process.kill)
             processes.append(process)
@@ -147,7 +148,6 @@ def _prepare_folder(folder: Path, job: Job, relocation: Relocation) -> dict[str,
         "FLWR_TELEMETRY_ENABLED": "0",
         "HYDRA_FULL_ERROR": "1",
         "MPLBACKEND": "agg",  # a window would block the run
-        "PWD": str(relocation.copy),
         "PYTHONHASHSEED": "0",
         "PYTHONIOENCODING": "utf-8",
         "PYTHONPATH": os.pathsep.join([str(startup), *paths]),

@@ -28,6 +28,7 @@ from .configs import read_config, read_node_configs
 from .direction import SIGNS
 from .guard import RUN_VARIABLE
 from .job import Job
+from .missed_paths import find_missed_path
 from .pairing import DEFAULTS
 from .process import run_job
 from .progress import Progress, show, show_time_left
@@ -38,6 +39,10 @@ from .workspace import Workspace
 
 _LARGE_FOLDER = 10**9
 _CONTROL_SETTINGS = {"uplink": "f16()", "downlink": None}
+_FROM_CURRENT_FOLDER = (
+    "The app needs {}, which is only in the current folder, so all runs now start in a "
+    "copy of that folder. The copy protects only small files.\n"
+)
 
 
 def compare_app(
@@ -66,6 +71,9 @@ def compare_app(
     Each run has new processes, and a temporary copy of the app's folder; for an app
     that is passed as objects, of the working directory. After Ctrl-C, the finished runs
     are returned. Print the result to see its table.
+
+    The runs of a folder's app start in that folder. If the first run misses a file that
+    exists in the current folder above it, all runs start there instead.
 
     Runs with the same seed are paired: the global generators of Python, NumPy, PyTorch,
     TensorFlow and MLX are seeded for each message, and so is ``default_rng()``. The
@@ -250,6 +258,15 @@ def _run_all(
 
     begin = time.monotonic()
     plain = run(PLAIN, Job(app, None, 0))
+    if isinstance(app, App) and (missed := find_missed_path(app, plain, Path.cwd())):
+        show(_FROM_CURRENT_FOLDER.format(missed))
+        workspace.start_in(Path.cwd())
+        numbers = itertools.count(1)
+        begin = time.monotonic()
+        first, plain = plain, run(PLAIN, Job(app, None, 0))
+        last_line = first.error.rpartition("\n")[2]
+        if plain.error and last_line not in plain.error:  # either may be the cause
+            plain.error += f"\nIn the app's own folder, the error was: {last_line}"
     if plain.error:
         raise AppError(f"the app fails with plain Flower:\n{plain.error}")
     comparison.runs[PLAIN] = [plain]

@@ -77,17 +77,14 @@ class Workspace:
         self.folder = folder
         self.size = 0
         self._shared = {Path(os.path.normpath(folder / path)) for path in shared}
-        parents = folder.parents[:_NUM_PARENTS]
-        self._top = parents[-1] if parents else folder
+        self.start_in(folder)
         for path in self._shared:
-            is_reached = path.is_relative_to(self._top) and path not in parents
+            is_reached = path.is_relative_to(self._top) and path not in folder.parents
             if not (path.exists() and is_reached):
                 raise AppError(
                     f"--share: expected an existing path in or next to {folder}, found "
                     f"{path}; create it, or name it relative to the app's folder"
                 )
-        mirrored = () if folder in self._shared else parents
-        self._neighbors = Neighbors(folder, mirrored, self._shared)
         self._changed_neighbors: set[Path] = set()
         max_size = shutil.disk_usage(tempfile.gettempdir()).free // 2
         self.skipped: set[Path] = set()
@@ -101,6 +98,18 @@ class Workspace:
                     f"{format_size(max_size)}, half of the free temporary space; "
                     "pass large inputs to --share, as in --share data"
                 )
+
+    def start_in(self, directory: Path) -> None:
+        """Let further runs start in the copy of the folder, or of a folder above it."""
+        self._levels_up = len(self.folder.relative_to(directory).parts)
+        parents = self.folder.parents[: max(self._levels_up, _NUM_PARENTS)]
+        self._top = parents[-1] if parents else self.folder
+        mirrored = () if self.folder in self._shared else parents
+        self._neighbors = Neighbors(self.folder, mirrored, self._shared)
+
+    def locate_start(self, copy: Path) -> Path:
+        """Return the working directory of a run, given the result of `copy_to`."""
+        return (copy, *copy.parents)[self._levels_up]
 
     def _walk(
         self, path: Path, ancestors: frozenset[Path]

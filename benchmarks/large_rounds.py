@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -24,7 +23,7 @@ from rich.table import Table
 from benchmarks.tools.process_monitor import ProcessMonitor, find_processes
 from simulations.data.plays import read_shakespeare
 from tests.deployment.counting_proxy import LOOPBACK, Link
-from tests.deployment.federation import Federation
+from tests.deployment.federation import Federation, bundle_app
 
 #: The round-trip time of a link with limited bandwidth.
 TRIP_SECONDS = 0.04
@@ -35,26 +34,7 @@ _MODULES = (
     "transformers.models.auto.tokenization_auto",
     "transformers.models.gpt2.modeling_gpt2",
 )
-_APP = """
-[project]
-name = "large-rounds"
-version = "1.0.0"
-
-[tool.flwr.app]
-publisher = "fl-lowrank"
-
-[tool.flwr.app.components]
-serverapp = "large_rounds_app:server"
-clientapp = "large_rounds_app:client"
-
-[tool.flwr.app.config]
-model = ""
-compressed = false
-rounds = 0
-text = ""
-out = ""
-checkpoint = ""
-"""
+_APP = Path(__file__).parent / "apps" / "large_rounds_app.py"
 
 
 @dataclass(frozen=True)
@@ -94,13 +74,6 @@ class Round:
     loss: float
 
 
-def _make_app(folder: Path) -> Path:
-    folder.mkdir()
-    shutil.copy(Path(__file__).parent / "apps" / "large_rounds_app.py", folder)
-    (folder / "pyproject.toml").write_text(_APP, "utf-8")
-    return folder
-
-
 def _download_model(name: str) -> None:
     """Fill the cache, so that no round waits for a download."""
     from huggingface_hub import snapshot_download
@@ -130,11 +103,12 @@ def measure(setup: Setup, folder: Path, text: str) -> list[Round]:
         "rounds": setup.rounds,
         "text": str(text_path),
     }
+    app = bundle_app(folder / "app", _APP, config, with_library=False)
     with _create_federation(setup, folder) as federation:
         federation.start_nodes()
         processes = find_processes(federation.link.mark, "flower-superlink")
         with ProcessMonitor(processes) as superlink:
-            federation.start_run(_make_app(folder / "app"), config)
+            federation.start_run(app, config)
             status = federation.wait_for_end()
     if status != "finished:completed":
         raise RuntimeError(federation.read_log())

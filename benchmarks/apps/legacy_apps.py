@@ -66,7 +66,7 @@ class _Client(NumPyClient):
         return arrays, _NUM_STEPS * _BATCH_SIZE, {}
 
 
-def build_client(framework: str, *, secure: bool, compressed: bool) -> ClientApp:
+def _build_client(framework: str, *, secure: bool, compressed: bool) -> ClientApp:
     """Return the ClientApp; a plain one does not import fl-lowrank."""
     mods = [secaggplus_mod] if secure else []
     if compressed:
@@ -76,7 +76,7 @@ def build_client(framework: str, *, secure: bool, compressed: bool) -> ClientApp
     return ClientApp(lambda context: _Client(framework, context).to_client(), mods=mods)
 
 
-def build_server(framework: str, *, secure: bool, compressed: bool) -> Any:
+def _build_server(framework: str, *, secure: bool, compressed: bool) -> Any:
     """Return the ServerApp, which adds a line to ``rounds.jsonl`` after each round."""
     from flwr.server import Grid, LegacyContext, ServerApp, ServerConfig
     from flwr.server.strategy import FedAvg
@@ -113,3 +113,8 @@ def build_server(framework: str, *, secure: bool, compressed: bool) -> Any:
         workflow(grid, LegacyContext(context, config, strategy))
 
     return server
+
+
+def build_apps(**settings: Any) -> tuple[Any, ClientApp]:
+    """Return the ServerApp and the ClientApp."""
+    return _build_server(**settings), _build_client(**settings)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 import time
 from math import prod
 from pathlib import Path
 from statistics import fmean
 
-from tests.deployment.federation import Federation
+from tests.deployment.federation import Federation, bundle_app
 
 from ..apps import legacy_apps
 from ..apps.legacy_apps import NUM_CLIENTS, SHAPES
@@ -22,27 +21,7 @@ APPS: dict[str, Settings] = {
     "NumPy app under SecAgg+": {"framework": "numpy", "secure": True},
 }
 _NUM_ROUNDS = 3
-_PROJECT = """
-[project]
-name = "fresh-processes"
-version = "1.0.0"
-
-[tool.flwr.app]
-publisher = "fl-lowrank"
-components = { serverapp = "server_app:app", clientapp = "client_app:app" }
-config = { num-rounds = 0, out = "", checkpoint = "" }
-"""
-
-
-def _make_app(folder: Path, settings: Settings) -> Path:
-    """Write an app that uses the installed fl-lowrank."""
-    folder.mkdir()
-    shutil.copy(legacy_apps.__file__, folder / "apps.py")
-    (folder / "pyproject.toml").write_text(_PROJECT, "utf-8")
-    for end in "client", "server":
-        text = f"import apps\n\napp = apps.build_{end}(**{settings!r})\n"
-        (folder / f"{end}_app.py").write_text(text, "utf-8")
-    return folder
+_APP = Path(legacy_apps.__file__)
 
 
 def _read_counters(federation: Federation, after_round: int) -> Figures:
@@ -64,8 +43,11 @@ def measure(num_rounds: int = _NUM_ROUNDS, **settings: object) -> Figures:
         Federation(Path(folder), NUM_CLIENTS, num_cold_nodes=NUM_CLIENTS) as federation,
     ):
         federation.start_nodes()
-        app = _make_app(Path(folder, "app"), settings)
-        federation.start_run(app, {"num-rounds": num_rounds})
+        config = {"num-rounds": num_rounds}
+        app = bundle_app(
+            Path(folder, "app"), _APP, config, settings=settings, with_library=False
+        )
+        federation.start_run(app, config)
         first, last = (_read_counters(federation, x) for x in (1, num_rounds))
         models = {entry["std"] for entry in federation.results.read_rounds()}
         if len(models) <= num_rounds:  # a failed round keeps the model

@@ -50,13 +50,29 @@ def make_app(folder: Path) -> Path:
 
 
 def bundle_app(
-    folder: Path, source: Path, config: Mapping[str, Any] | None = None
+    folder: Path,
+    source: Path,
+    config: Mapping[str, Any] | None = None,
+    *,
+    settings: Mapping[str, Any] | None = None,
+    with_library: bool = True,
 ) -> Path:
-    """Write an app of this clone's library and a module with `server` and `client`."""
-    for name in "clients", "fl_lowrank", "strategies":
+    """Write an app of a module with `server` and `client`, and of this clone's library.
+
+    Without the library, the bundle is small, and the app uses the installed fl-lowrank.
+    With `settings`, the module's ``build_apps`` creates both objects from them.
+    Unlike the run config, these settings can decide which mods a client has.
+    """
+    folder.mkdir()
+    if with_library:
         ignored = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
-    shutil.copy(source, folder)
+        for name in "clients", "fl_lowrank", "strategies":
+            shutil.copytree(REPOSITORY / name, folder / name, ignore=ignored)
+    code = source.read_text("utf-8")
+    if settings is not None:
+        code += f"apps = build_apps(**{dict(settings)!r})\n"
+        code += "server = apps[0]\nclient = apps[1]\n"  # Flower looks for assignments
+    (folder / source.name).write_text(code, "utf-8")
     defaults = {**(config or {}), "out": "", "checkpoint": ""}
     lines = (f"{key} = {format_value(key, x)}\n" for key, x in defaults.items())
     text = _PROJECT.format(module=source.stem) + "".join(lines)
@@ -69,6 +85,7 @@ class Federation:
 
     ClientApp processes are forks of a server that has imported PyTorch, Flower and the
     modules in `preload`. The first `num_cold_nodes` nodes do not use that server.
+    `network` is the link of every node, or has one link for each node.
     """
 
     def __init__(
@@ -80,7 +97,7 @@ class Federation:
         trust: str = "insecure = true",
         node_options: Callable[[int], Sequence[str]] = lambda _: ("--insecure",),
         before: Sequence[Sequence[str]] = (),
-        network: Link = LOOPBACK,
+        network: Link | Sequence[Link] = LOOPBACK,
         preload: Sequence[str] = (),
         num_cold_nodes: int = 0,
     ) -> None:
@@ -96,7 +113,7 @@ class Federation:
         self._num_nodes = num_nodes
         self._node_options = node_options
         self._before = before
-        self._network = network
+        self._links = [network] * num_nodes if isinstance(network, Link) else network
         self._preload = preload
         self._num_cold_nodes = num_cold_nodes
         self._run: subprocess.Popen[bytes] | None = None
@@ -119,7 +136,7 @@ class Federation:
                     partition=i,
                     num_partitions=self._num_nodes,
                     options=self._node_options(i),
-                    network=self._network,
+                    network=self._links[i],
                 )
                 last.enter_context(node.relay)
                 self.nodes.append(node)

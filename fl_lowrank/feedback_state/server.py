@@ -29,6 +29,7 @@ from ..feedback import Feedback, Tensors
 from ..model.codec import Layout
 from ..model.lazy import merge
 from ..wire.requests import TRAIN, Reply, Request, RequestId
+from .client import new_update_id
 from .trials import TrialTracker
 from .update_statistics import TypicalNumExamples
 
@@ -324,7 +325,7 @@ class ServerFeedbackState:
             # An unknown update ID makes these clients reset their state. With ID 0, a
             # client whose only update was applied would consider it lost, and roll it
             # back.
-            self.clients |= {c: AppliedUpdate(secrets.randbits(64) or 1) for c in known}
+            self.clients |= {c: AppliedUpdate(new_update_id()) for c in known}
 
     def count_absence(self, client: str, round_: int) -> int:
         """Return the rounds since a client's last update arrived, or the run began.

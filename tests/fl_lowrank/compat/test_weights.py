@@ -33,3 +33,9 @@ def test_weight_of_a_client_with_an_applied_update(
         weighted=weighted,
     )
     assert state.client_weight("a", individually=individually) == expected
+
+
+@pytest.mark.parametrize("feedback", [EF(), EF21()])
+def test_a_first_individual_update_has_no_weight(feedback: EF | EF21) -> None:
+    state = replace(create_server_state(feedback, None, None), weighted=True)
+    assert state.client_weight("a", individually=True) == 1.0

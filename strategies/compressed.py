@@ -34,16 +34,12 @@ from .inner import traits
 from .inner.held import OutermostWrapper, unwrap_strategies
 from .inner.recipients import has_unmodified_methods, lists_all_nodes, samples_freely
 from .ledger import Ledger, Purpose, rebuild_metrics
-from .nodes.chunking import with_small_chunks
-from .nodes.coalescing import with_coalescing
-from .nodes.message_ids import with_message_ids
-from .nodes.nonblocking_grid import with_nonblocking_pull
 from .nodes.sampling import OrderedGrid
 from .nodes.waiting import needs_liveness_polling
 from .running.client_selection import ClientSelectionGrid
+from .running.connection import wrap_grid
 from .running.custom_loop import run_custom_loop
 from .running.loop import EvaluateFn, RunArguments, ShouldStop, run_rounds
-from .running.resending import ResendingGrid
 from .running.run import Run, count_completed_rounds
 from .running.start_arguments import StartArguments
 from .settings import (
@@ -502,14 +498,13 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         self._patience = Patience()
 
         # Connect to the clients.
-        grid = with_small_chunks(with_message_ids(with_nonblocking_pull(grid)))
+        grid = wrap_grid(grid, run if run.compresses else None)
         if run.compresses:
             # Subclasses need the model's lossless arrays to read replies.
             fitted = run.state.uplink
             self._run_settings = self._run_settings.with_uplink(
                 exact=fitted.exact, names_statistics=fitted.names_statistics
             )
-            grid = ResendingGrid(with_coalescing(grid, run.state.registry), run)
 
         # The loop calls configure_train, aggregate_train and so on, as Flower's does.
         arguments = RunArguments(

@@ -54,10 +54,8 @@ from ..aggregation.patience import Patience
 from ..checkpoint.decentralised import resume_relay, save_relay
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
-from ..nodes.chunking import with_small_chunks
-from ..nodes.coalescing import with_coalescing
-from ..nodes.message_ids import with_message_ids
 from ..nodes.waiting import unwrap_grid
+from ..running.connection import wrap_grid
 from ..running.loop import EvaluateFn, RunArguments, ShouldStop
 from .client_metrics import average_metrics, scalar_metrics
 from .evaluation import Evaluation
@@ -304,11 +302,11 @@ class Decentralised(Clocked):
 
         self.summary()
         save()  # so that no request ID is reused after a restart
-        grid = with_small_chunks(with_message_ids(grid))
+        grid = wrap_grid(grid, exchange.registry, waits_for_uploads=True)
         if resumed is None:  # a resumed run continues with the nodes that are connected
             exchange.wait_for_all(grid)
         plan = RunArguments(
-            with_coalescing(grid, exchange.registry),
+            grid,
             num_rounds,
             timeout,
             train_config or ConfigRecord(),

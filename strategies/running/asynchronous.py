@@ -30,8 +30,6 @@ from fl_lowrank.flower.internals import is_deployed, log
 from ..checkpoint.progress import TrainingProgress
 from ..grid import CompressedGrid
 from ..ledger import Purpose
-from ..nodes.chunking import with_small_chunks
-from ..nodes.nonblocking_grid import with_nonblocking_pull
 from ..nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
 from ..nodes.waiting import (
     POLL_SECONDS,
@@ -44,6 +42,7 @@ from ..nodes.waiting import (
     read_clock,
     unavailable_reply,
 )
+from .connection import wrap_grid
 from .loop import RunArguments
 
 _MAX_POLL_SECONDS = 3.0  # between two polls, with backoff
@@ -111,8 +110,8 @@ class NodeQueues:
     _is_on_superlink: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.grid, CompressedGrid):  # which has both wrappers
-            self.grid = with_small_chunks(with_nonblocking_pull(self.grid))
+        if not isinstance(self.grid, CompressedGrid):  # which has the wrappers
+            self.grid = wrap_grid(self.grid, None)
         needs_polling = needs_liveness_polling(self.grid)
         self._liveness = LivenessMonitor(self.grid) if needs_polling else None
         self._is_on_superlink = needs_polling or is_deployed()

@@ -14,13 +14,13 @@ from fl_lowrank.runtime.lazy_names import import_on_use
 if TYPE_CHECKING:
     from fl_lowrank.compat import servers as servers
     from fl_lowrank.compressors import plugins as plugins
-    from fl_lowrank.feedback_state.client import check_deadline as check_deadline
     from fl_lowrank.flower import coalescing as coalescing
     from fl_lowrank.runtime import default_device as default_device
     from fl_lowrank.wire.requests import HELLO as HELLO
     from fl_lowrank.wire.requests import Request as Request
 
     from . import serving as serving
+    from .deadlines import check_deadline as check_deadline
     from .importance import GradientFn as GradientFn
 else:
     __getattr__ = import_on_use(
@@ -28,7 +28,7 @@ else:
         {
             "servers": "fl_lowrank.compat.servers",
             "plugins": "fl_lowrank.compressors.plugins",
-            "check_deadline": "fl_lowrank.feedback_state.client:check_deadline",
+            "check_deadline": ".deadlines:check_deadline",
             "coalescing": "fl_lowrank.flower.coalescing",
             "default_device": "fl_lowrank.runtime.default_device",
             "HELLO": "fl_lowrank.wire.requests:HELLO",

@@ -34,8 +34,13 @@ RESENDS = BIT_LIMIT = 10
 KEPT_LINES = 11
 #: Release 0.13, for clients: windows of masked integers under secure aggregation.
 WINDOWS = 12
+#: Release 0.22: a late client stores its model, uploads no late update, and follows
+#: `Request.is_late`. A request announces this version only where a client can catch up.
+LATE_CLIENTS = 13
 #: The protocol version of this release.
-NEWEST = 12
+NEWEST = 13
+#: The last version that has added a format. All later receivers get the same bytes.
+NEWEST_FORMATS = WINDOWS
 
 
 def cap_protocol_version(protocol_version: int, *, packed: bool, classed: bool) -> int:

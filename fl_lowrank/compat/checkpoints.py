@@ -27,6 +27,7 @@ _RUN: dict[str, Any] = {
     "has_updates": None,
     "absences": (),
     "mean_absence": (),
+    "late_rounds": {},
     "sampling_seed": 0,
     "refactoring": {"is_found": False, "last": {}},
 }

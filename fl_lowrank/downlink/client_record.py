@@ -33,10 +33,15 @@ class StateBackoff:
     misses: int = 0
     pause: int = 0
 
+    @property
+    def keeps_missing(self) -> bool:
+        """Whether the client seems to keep no state, also between two pauses."""
+        return self.misses >= 2
+
     def record_miss(self) -> None:
         """Record that the client has lacked its stored model."""
         self.misses += 1
-        if self.misses >= 2:
+        if self.keeps_missing:
             self.pause = 1 + 2 ** (self.misses - 2)  # one for the refused request
 
     def record_hit(self) -> None:
@@ -55,7 +60,8 @@ class ClientRecord:
     Replies need not identify the reference, because a client can only reply after it
     has applied the message. Until then it may hold any reference from ``held`` to
     ``sent``, so the next message repeats all deltas between them. If training overlaps
-    an evaluation, the server assumes that reply early, and a refusal corrects it.
+    an evaluation, the server assumes that reply early, and a refusal corrects it. After
+    a timeout, the server likewise *guesses* that a late client will apply the message.
 
     Attributes
     ----------
@@ -81,6 +87,12 @@ class ClientRecord:
     is_awaited, is_whole : bool
         Whether the next reply answers the last message, and whether that message held
         the uncompressed reference.
+    is_guess : bool
+        Whether ``held`` is a guess, which no reply has confirmed yet.
+    guess_backoff : StateBackoff
+        Counts the missing references that follow a guess too, and pauses the guesses.
+        A client without state would otherwise spend every round on a refusal, and be
+        too late for the second message.
     """
 
     held: int = ZEROS
@@ -96,6 +108,8 @@ class ClientRecord:
     backoff: StateBackoff = field(default_factory=StateBackoff)
     is_awaited: bool = False
     is_whole: bool = False
+    is_guess: bool = False
+    guess_backoff: StateBackoff = field(default_factory=StateBackoff)
 
     def knows_form(self, form: int) -> bool:
         """Return whether the client need not be told a model's layout."""
@@ -107,14 +121,37 @@ class ClientRecord:
             return
         if self.held != ZEROS:  # the message was no first message
             self.backoff.record_hit()
-        self.held = self.sent
-        self.form = self.sent_form
-        self.is_awaited = False
+            self.guess_backoff.record_hit()
+        self._hold_sent(is_guess=False)
         if not self.is_whole:
             self.successes += 1
         if self.successes >= _RECOVERY_MESSAGES:
             self.refusals = 0
             self.losses = 0
+
+    def assume_reply(self) -> None:
+        """Record a reply before it arrives; for a late client, that is a guess."""
+        if self.is_guess:
+            self.record_guess()
+        else:
+            self.record_reply()
+
+    def can_guess(self) -> bool:
+        """Return whether the next message could build on the last without a reply."""
+        if self.backoff.keeps_missing or self.guess_backoff.pause > 0:
+            return False
+        return self.is_awaited and self.pause == 0
+
+    def record_guess(self) -> None:
+        """Build on the last message, which counts as no success of the client."""
+        if self.is_awaited:
+            self._hold_sent(is_guess=True)
+
+    def _hold_sent(self, *, is_guess: bool) -> None:
+        self.held = self.sent
+        self.form = self.sent_form
+        self.is_awaited = False
+        self.is_guess = is_guess
 
     def record_proof(self) -> None:
         """Record that a new node holds the last reference, and perhaps nothing else.
@@ -124,15 +161,18 @@ class ClientRecord:
         self.held = self.sent
         self.form = None
         self.backoff = StateBackoff()
-        self.is_awaited = False
+        self.guess_backoff = StateBackoff()
+        self.is_awaited = self.is_guess = False
 
     def record_refusal(self, refusal: Refusal) -> None:
         """Record that the client could not restore a model, and must start again."""
         if refusal is Refusal.MISSING:
             # Two queued messages that both miss the reference show only one loss.
             if self.held != ZEROS:
-                self.losses += 1
-                self.backoff.record_miss()
+                self.guess_backoff.record_miss()
+                if not self.is_guess:
+                    self.losses += 1
+                    self.backoff.record_miss()
         elif not self.is_whole:
             self.pause = 2**self.refusals
             self.refusals += 1
@@ -141,7 +181,7 @@ class ClientRecord:
             self.pause = max(self.pause, 1)
         self.successes = 0
         self.held = self.sent = ZEROS
-        self.is_awaited = False
+        self.is_awaited = self.is_guess = False
 
 
 def load_form(stored: int | None) -> int | None:

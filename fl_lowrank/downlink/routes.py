@@ -92,6 +92,7 @@ def assign_route(sender: Sender, record: ClientRecord, own: OwnArrays | None) ->
     record.sent_form = target.form
     record.pause = max(record.pause - 1, 0)
     record.backoff.record_message()
+    record.guess_backoff.record_message()
     record.is_awaited = True
     record.is_whole = route.start is None
     return route._replace(

@@ -12,7 +12,6 @@ as for EF21), the payload is stored instead, and changes the state at the commit
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from logging import WARNING
@@ -88,18 +87,6 @@ class ClientState:
 def new_update_id() -> int:
     """Draw an update ID: 64 random bits, never 0."""
     return secrets.randbits(64) or 1
-
-
-def check_deadline(request: Request) -> None:
-    """Raise `ProtocolError` if the deadline of a request has passed."""
-    late = time.time() - request.deadline
-    if late > 0.0:
-        msg = (
-            f"request {request.request_id} arrived {late:.0f} s after its deadline; "
-            "raise the timeout of the rounds, or synchronize the server's clock and "
-            "this client's clock"
-        )
-        raise ProtocolError(msg)
 
 
 def log_state_lost(who: str, error: WireError) -> None:

@@ -258,6 +258,8 @@ def _save_client(record: ClientRecord, constant_index: int) -> dict[str, Any]:
         "pause": record.pause,
         "backoff": [record.backoff.misses, record.backoff.pause],
         "is_whole": record.is_whole,
+        "is_guess": record.is_guess,
+        "guess_backoff": [record.guess_backoff.misses, record.guess_backoff.pause],
         "constant": constant_index,
     }
 
@@ -277,6 +279,8 @@ def _load_client(
         pause=stored["pause"],
         backoff=StateBackoff(*stored.get("backoff", ())),  # from release 0.11 on
         is_whole=stored["is_whole"],
+        is_guess=stored.get("is_guess", False),  # both from release 0.22 on
+        guess_backoff=StateBackoff(*stored.get("guess_backoff", ())),
         constant=constant,
     )
 

@@ -120,6 +120,8 @@ class PendingRequest(MessageContext):
         as it was before.
     ratio_factor : float
         The factor in the request's ``ratio`` that offsets a widening of the model.
+    keep_until : float
+        The Unix time until which the SuperLink may keep the message for a late client.
     """
 
     sent: SentModel
@@ -132,6 +134,7 @@ class PendingRequest(MessageContext):
     state: RequestState = RequestState.AWAITED
     client_copy: Tensors | None = None
     ratio_factor: float = 1.0
+    keep_until: float = 0.0
 
     @property
     def is_open(self) -> bool:

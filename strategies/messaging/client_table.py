@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from fl_lowrank.downlink.client_record import ClientRecord, StateBackoff
 from fl_lowrank.model.known_masks import KnownMasks
+from fl_lowrank.wire.requests import RequestId
 
 #: The limit on the masks of all clients.
 _MAX_MASK_BYTES = 1 << 26
@@ -48,6 +49,10 @@ class ClientEntry:
     moments_round : int, optional
         The last round in which it trained with optimizer moments. It has the mean
         moments that were computed before that round.
+    last_request : tuple, optional
+        The ID of its last request; a checkpoint omits it.
+    late_round : int, optional
+        The last round in which it has timed out, unless it has sent an update since.
     """
 
     owner: int | None = None
@@ -55,6 +60,8 @@ class ClientEntry:
     cache: CachedModel = field(default_factory=CachedModel)
     masks: KnownMasks = field(default_factory=KnownMasks)
     moments_round: int | None = None
+    last_request: RequestId | None = None
+    late_round: int | None = None
 
 
 @dataclass

@@ -20,7 +20,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost, list_uncompressed
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.rules import Mode, Reason
-from fl_lowrank.protocol_versions import NEWEST, SEVERAL_RECORDS
+from fl_lowrank.protocol_versions import NEWEST_FORMATS, SEVERAL_RECORDS
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.refusals import Refusal
 
@@ -102,7 +102,8 @@ class CompressedDownlink(PlainDownlink):
         groups = dict[tuple[Model, Capabilities], dict[str, Collection[int]]]()
         for client, pending in batch.pending.items():
             model: Model = pending.sent
-            receiver = Capabilities(min(pending.capabilities.protocol_version, NEWEST))
+            version = min(pending.capabilities.protocol_version, NEWEST_FORMATS)
+            receiver = Capabilities(version)
             plain_costs = self._list_costs_if_plain(model, receiver)
             if plain_costs is None:
                 group = groups.setdefault((model, receiver), {})
@@ -175,6 +176,21 @@ class CompressedDownlink(PlainDownlink):
     def record_reply(self, client: str) -> None:
         """See `PlainDownlink`."""
         self.server.record_reply(client)
+
+    def assume_reply(self, client: str) -> None:
+        """See `PlainDownlink`."""
+        if record := self.server.clients.get(client):
+            record.assume_reply()
+
+    def will_build_on(self, client: str) -> bool:
+        """See `PlainDownlink`."""
+        record = self.server.clients.get(client)
+        return record is not None and record.can_guess()
+
+    def record_guess(self, client: str) -> None:
+        """See `PlainDownlink`."""
+        if record := self.server.clients.get(client):
+            record.record_guess()
 
     def record_refusal(self, client: str, refusal: Refusal) -> bool:
         """See `PlainDownlink`."""

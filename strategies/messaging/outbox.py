@@ -29,6 +29,7 @@ from ..precision import written_specs
 from ..precision.targets import UplinkTargets
 from ..precision.uplink import LOSSLESS
 from ..reporting.envelopes import REGISTRATION
+from . import late_clients
 from .in_flight import SentMessage
 from .plain_downlink import Batch, Costs
 from .recovery import Fallback
@@ -113,7 +114,9 @@ class Outbox:
         awaited = self._mark_bypassed(messages, awaited, purpose)
         pairs = zip(messages, awaited, strict=True)
         batch = self._create_batch([(m, p) for m, p in pairs if p.bypass is None])
-        state.overtake_requests(state.in_flight.list_set_aside(batch.messages))
+        unanswered = state.in_flight.list_set_aside(batch.messages)
+        late_clients.record_timeouts(state, unanswered)
+        state.overtake_requests(unanswered)
 
         # Adapt both directions to what the app has shown so far.
         models = list(dict.fromkeys(pending.sent for pending in awaited))
@@ -215,6 +218,7 @@ class Outbox:
         message = make_message(metadata=sent.metadata, content=content)
         batch = self._create_batch([(message, pending)])
         costs = state.downlink.resend(batch)[pending.client]
+        sent.is_kept = late_clients.should_keep(state, pending)
         message.content.update(sent.other_records)
         # Plain Flower sends the model once, so the uncompressed size counts once.
         state.ledger.note(message, "down", replace(pending, purpose=sent.counts_as), 0)
@@ -271,7 +275,7 @@ class Outbox:
         if purpose == "train" and in_flight.overlaps_evaluation:
             # These clients finish their evaluation first, and then hold its model.
             for client in busy:
-                self.state.downlink.record_reply(client)
+                self.state.downlink.assume_reply(client)
             busy = set()
         else:
             in_flight.drop_overdue(counts)
@@ -335,6 +339,9 @@ class Outbox:
         for message, pending in zip(messages, awaited, strict=True):
             if pending.bypass is None:
                 request = self.requests.add_client(of_round, pending, message, targets)
+                keep_until = late_clients.compute_keep_until(
+                    message.metadata, request.deadline, self.requests.timeout
+                )
                 _attach_request(message, request)
                 bypass = self._explain_lossless_updates()
                 pending = replace(
@@ -342,6 +349,7 @@ class Outbox:
                     request=request,
                     bypass=bypass,
                     moments=moments.get(pending.client),
+                    keep_until=keep_until,
                 )
             pending = replace(
                 pending,
@@ -387,6 +395,7 @@ class Outbox:
                 own = [c._replace(dense_bytes=plain_sizes[c.name]) for c in own]
             ledger.add_arrays("down", own)
             sent.other_records = _copy_other_records(message, pending.sent)
+            sent.is_kept = late_clients.should_keep(self.state, pending)
         self.state.in_flight.add(sent)
 
 

@@ -90,6 +90,17 @@ class PlainDownlink:
     def record_reply(self, client: str) -> None:
         """Record that a client holds what it was last sent."""
 
+    def assume_reply(self, client: str) -> None:
+        """Record that a client will have finished its evaluation before it trains."""
+        self.record_reply(client)
+
+    def will_build_on(self, client: str) -> bool:
+        """Return whether the next message builds on a client's last, even if late."""
+        return False
+
+    def record_guess(self, client: str) -> None:
+        """Record that a late client will probably hold what it was last sent."""
+
     def record_refusal(self, client: str, refusal: Refusal) -> bool:
         """Record that a client has no model; return whether a new message can help."""
         return False

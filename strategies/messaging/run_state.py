@@ -218,6 +218,7 @@ class RunState:
         moments = self.moment_average
         entries = self.clients.entries.items()
         owners = {c: entry.owner for c, entry in entries if entry.owner is not None}
+        late = {c: e.late_round for c, e in entries if e.late_round is not None}
         masks = {
             client: [np.frombuffer(x, np.uint8) for x in entry.masks.by_digest.values()]
             for client, entry in entries
@@ -235,6 +236,7 @@ class RunState:
             "moments": None if moments is None else moments.state_dict(),
             "nodes": self.registry.state_json(),
             "owners": json.dumps(owners),
+            "late_rounds": late,
             "clipping": self.clipping.save_bounds(),
             **self.precision.state_dict(),
         }
@@ -244,6 +246,8 @@ class RunState:
         self.ledger = Ledger.resumed(stored["ledger"])
         for client, node in json.loads(stored["owners"]).items():
             self.clients.add_entry(client).owner = node
+        for client, round_ in stored["late_rounds"].items():
+            self.clients.add_entry(client).late_round = round_
         self.registry.load_state_json(stored["nodes"])
         self.averages_statistics = stored["averages"]
         self.is_small_float64 = stored["small_float64"]
@@ -328,6 +332,7 @@ class RunState:
         for client, node in new.items():
             entry = ClientEntry(owner=node)
             former = table.replace_entry(client, entry)
+            entry.late_round = former.late_round  # its link is probably the same
             proof = self.registry.get_proof(node)
             if proof.is_simulated:
                 entry.moments_round = former.moments_round

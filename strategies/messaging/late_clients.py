@@ -1,0 +1,99 @@
+"""Lets a deployed client catch up after it has missed a timeout.
+
+A client's first model and first update are several times as large as later ones. If
+the server started again after each timeout, a client on a slow link would never
+contribute. Instead, the SuperLink *keeps* a compressed model beyond its deadline, the
+client stores that model although it is too late to train, and the next message builds
+on it. The client gains time with each of these small messages. Its first update in
+time must be small too, so the server marks the requests of a late client.
+
+The server's wait, and the replies that the strategy gets, do not change.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+
+from flwr.app import Message, Metadata
+
+from fl_lowrank.defaults import MAX_ABSENCE
+from fl_lowrank.flower.internals import ErrorCode, is_deployed
+from fl_lowrank.protocol_versions import LATE_CLIENTS
+
+from ..incoming.matching import PendingRequest
+from ..nodes.waiting import find_expiry
+from .in_flight import SentMessage
+from .run_state import RunState
+
+#: The SuperLink keeps a model for so many times the length of its deadline, and a run
+#: without a usable reply waits for late clients in so many of its first rounds.
+MAX_BACKLOG = 20
+
+
+def can_catch_up(state: RunState, pending: PendingRequest) -> bool:
+    """Return whether a client can catch up, which its request then announces.
+
+    Only a SuperNode works through its messages in order, and only with the Message API
+    does the server control how long those messages last.
+    """
+    if state.advice.is_legacy or not pending.capabilities.supports(LATE_CLIENTS):
+        return False
+    return is_deployed()
+
+
+def compute_keep_until(given: Metadata, deadline: float, timeout: float) -> float:
+    """Return the Unix time until which the SuperLink may keep a message.
+
+    ``given`` still has the time-to-live that the app or Flower has set.
+    """
+    longest = deadline + (MAX_BACKLOG - 1) * timeout
+    return max(deadline, min(longest, find_expiry(given)))
+
+
+def should_keep(state: RunState, pending: PendingRequest) -> bool:
+    """Return whether the next message will build on the one that a client is sent now.
+
+    The backlog of any other message would only delay the client.
+    """
+    return _may_be_late(state, pending) and state.downlink.will_build_on(pending.client)
+
+
+def _may_be_late(state: RunState, pending: PendingRequest) -> bool:
+    """Return whether the rules apply; an asynchronous loop has no rounds to miss."""
+    if state.in_flight.is_asynchronous:
+        return False
+    return pending.request.server.supports(LATE_CLIENTS)
+
+
+def has_timed_out(sent: SentMessage, error: Message | None) -> bool:
+    """Return whether a request without a valid reply has only run out of time.
+
+    An aborted upload has the same error code as an expired request, but comes earlier.
+    """
+    if error is None:
+        return True
+    is_unavailable: bool = error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+    return is_unavailable and find_expiry(sent.metadata) <= time.time()
+
+
+def record_timeouts(state: RunState, timed_out: Iterable[SentMessage]) -> bool:
+    """Record late clients; return whether the server builds on any of the messages."""
+    builds_on_any = False
+    for sent in timed_out:
+        pending = sent.pending
+        entry = state.clients.get_entry(pending.client)
+        is_last = entry.last_request == pending.request.request_id
+        if not is_last or not _may_be_late(state, pending):
+            continue
+        entry.late_round = pending.round
+        if sent.is_kept and pending.keep_until > time.time():
+            state.downlink.record_guess(pending.client)
+            builds_on_any = True
+    return builds_on_any
+
+
+def is_late(state: RunState, pending: PendingRequest) -> bool:
+    """Return whether a client has timed out recently, and has sent no update since."""
+    late_round = state.clients.get_entry(pending.client).late_round
+    return late_round is not None and pending.round - late_round <= MAX_ABSENCE

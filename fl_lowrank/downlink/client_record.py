@@ -11,6 +11,9 @@ from .store import ZEROS
 #: After so many compressed messages in a row, a client's earlier refusals are
 #: forgotten. Fewer prove nothing, since some need no reference or hold no delta.
 _RECOVERY_MESSAGES = 4
+#: Guesses first pause for so many messages, so that a client without state can make up
+#: the time that their refusals have cost.
+_FIRST_GUESS_PAUSE = 4
 #: The form of a client in a checkpoint of a release whose layouts could not change.
 ANY_FORM = -1
 
@@ -38,11 +41,12 @@ class StateBackoff:
         """Whether the client seems to keep no state, also between two pauses."""
         return self.misses >= 2
 
-    def record_miss(self) -> None:
+    def record_miss(self, first_pause: int = 1) -> None:
         """Record that the client has lacked its stored model."""
         self.misses += 1
         if self.keeps_missing:
-            self.pause = 1 + 2 ** (self.misses - 2)  # one for the refused request
+            # The refused request takes one more message.
+            self.pause = 1 + first_pause * 2 ** (self.misses - 2)
 
     def record_hit(self) -> None:
         """Record that the client has used its stored model."""
@@ -169,7 +173,7 @@ class ClientRecord:
         if refusal is Refusal.MISSING:
             # Two queued messages that both miss the reference show only one loss.
             if self.held != ZEROS:
-                self.guess_backoff.record_miss()
+                self.guess_backoff.record_miss(_FIRST_GUESS_PAUSE)
                 if not self.is_guess:
                     self.losses += 1
                     self.backoff.record_miss()

@@ -16,8 +16,12 @@ SHARE_RATES = {
     "dasha(rate=0.5)": 1.0,
 }
 OPTIMIZERS = ("FedAvgM", "FedAdam")
+_FAULTS = ("lost reply", "late reply", "lost request", "crash")
+#: The mishaps of a deployed client whose model arrives, or whose training ends, after
+#: the deadline.
+DELAYS = ("late model", "late training")
 #: The mishaps after which the server has no reply in time.
-LOSSES = ("lost reply", "late reply", "lost request", "crash")
+LOSSES = (*_FAULTS, *DELAYS)
 CRASHES = ("crash", "crash after reply")
 #: The mishaps in which a client's node leaves, and another reports its key. After a
 #: reconnection, that node has a new ID and the same state. A reused key marks a new
@@ -25,7 +29,7 @@ CRASHES = ("crash", "crash after reply")
 #: round earlier. The former node is the last one that was replaced, with its own state.
 NODE_CHANGES = ("reconnection", "reused key", "old clone", "former node")
 MISHAPS = (
-    *LOSSES,
+    *_FAULTS,
     *("restart", "restart before evaluation", "divergence"),
     *("repeated reply", "crash after reply", "eviction"),
     *NODE_CHANGES,
@@ -97,9 +101,10 @@ class ArraySpec(Literal):
 class Mishap(Literal):
     """A fault in one round of a client; with FedBuff, in its job of that number.
 
-    ``kind`` is one of `MISHAPS`. A client that crashes has trained, but does not save
-    its Context, and one that diverges returns NaN. A restart precedes the round, and
-    an eviction follows it. `NODE_CHANGES` precede the round, or FedBuff's version.
+    ``kind`` is one of `MISHAPS` or `DELAYS`. A client that crashes has trained, but
+    does not save its Context, and one that diverges returns NaN. A restart precedes the
+    round, and an eviction follows it. `NODE_CHANGES` precede the round, or FedBuff's
+    version.
     """
 
     kind: str
@@ -151,6 +156,8 @@ class App(Literal):
         The round after which the server resumes from its checkpoint; 0 for none.
     is_killed : bool
         Whether the server stops only after the clients have trained the next round.
+    is_deployed : bool
+        Whether the rules for late clients apply, as in a deployment.
     seed : int
         Selects the values of the arrays, the sampled clients and the order of replies.
     """
@@ -187,6 +194,7 @@ class App(Literal):
     has_checkpoint: bool = False
     resume_after: int = 0
     is_killed: bool = False
+    is_deployed: bool = False
     seed: int = 0
 
     @property

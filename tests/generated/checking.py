@@ -19,6 +19,7 @@ from tests.generated.properties.conservation import check_conservation
 from tests.generated.properties.every_client import check_every_client
 from tests.generated.properties.holders import check_holders
 from tests.generated.properties.isolation import check_isolation
+from tests.generated.properties.late_clients import check_late_clients
 from tests.generated.properties.lossless import check_lossless
 from tests.generated.properties.nothing_left import check_leftovers
 from tests.generated.properties.one_mean import check_one_mean
@@ -32,6 +33,7 @@ PROPERTIES = {
     "quiet rounds are cheap": check_quiet_rounds,
     "isolation": check_isolation,
     "healthy clients train": restarts.check_participation,
+    "late clients catch up": check_late_clients,
     "savings return": restarts.check_savings,
     "polling changes nothing": restarts.check_polling,
     "storage follows the fleet": restarts.check_storage,

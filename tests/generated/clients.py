@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -18,12 +20,13 @@ from fl_lowrank.clients import (
     CompressionMod,
     ContextHome,
     FileHome,
+    deadlines,
     serving,
 )
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
 from fl_lowrank.wire.requests import REQUEST_KEY
-from tests.generated.app import CRASHES, NODE_CHANGES, App
+from tests.generated.app import CRASHES, DELAYS, NODE_CHANGES, App
 from tests.generated.behaviors import Model, train_model
 from tests.generated.fleet import Fleet
 from tests.generated.record import Arrival, Call, Job, Node, Record, read_index
@@ -130,6 +133,8 @@ class Clients:
         """Train or evaluate; the metric ``call`` identifies the reply."""
         job, client = node.jobs[-1], node.client
         job.num_runs += 1
+        if "late training" in job.mishaps:  # the client stores nothing of this run
+            return received, {"num-examples": 1}
         if "divergence" in job.mishaps:
             return {i: np.nan * x for i, x in received.items()}, {"num-examples": 1}
         trained = train_model(self.app, received, client, round_) if trains else {}
@@ -176,6 +181,17 @@ class Clients:
             call.restored = call.received | restored
             self.homes[node].copy_state(call)
 
+    def _delaying(self, node: Node, message: Message) -> AbstractContextManager:
+        """Return a context in which the client's clock shows the job's delay."""
+        job = node.jobs[-1] if message.content.array_records else None
+        if job is None or job.mishaps.isdisjoint(DELAYS):
+            return nullcontext()
+
+        def read_clock() -> float:
+            return math.inf if "late model" in job.mishaps or job.num_runs else 0.0
+
+        return mock.patch.object(deadlines, "time", SimpleNamespace(time=read_clock))
+
     def create_client_app(self) -> ClientApp:
         def find_node(context: Context) -> Node:
             config = context.node_config
@@ -185,7 +201,7 @@ class Clients:
             node = find_node(context)
             own = to_record(self.app, node.initial)
             mod = CompressionMod(memory=self.homes[node], initial_arrays=own or None)
-            with self.watch_state(node):
+            with self.watch_state(node), self._delaying(node, message):
                 return mod(message, context, call_next)
 
         def handle(message: Message, context: Context) -> Message:

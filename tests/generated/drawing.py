@@ -9,6 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from tests.generated.app import (
+    DELAYS,
     LOSSES,
     MISHAPS,
     NODE_CHANGES,
@@ -119,6 +120,27 @@ def draw_ordinary_apps(**choices: Sequence[Any]) -> st.SearchStrategy[App]:
     return st.builds(replace, _APPS, **drawn).map(make_valid)
 
 
+def draw_late_apps() -> st.SearchStrategy[App]:
+    """Draw deployed apps in which a client is late for some rounds in a row."""
+
+    def delay(app: App, kinds: list[str], first: int, client: int, extra: int) -> App:
+        delays = [Mishap(kind, first + i, client) for i, kind in enumerate(kinds)]
+        num_rounds = max(app.num_rounds, delays[-1].round + extra)
+        mishaps = (*delays, *app.mishaps)
+        app = replace(app, is_deployed=True, num_rounds=num_rounds, mishaps=mishaps)
+        return make_valid(app)
+
+    front_ends = ["Compressed", "Compressed", "CompressedGrid", "FedBuff"]
+    return st.builds(
+        delay,
+        draw_ordinary_apps(front_end=front_ends, downlink=[True, "auto"]) | draw_apps(),
+        st.lists(_choose(*DELAYS, "lost request", weight=3), min_size=1, max_size=3),
+        _choose(1, 2, 3),
+        st.integers(0, 3),
+        _choose(1, 2, 4),
+    )
+
+
 def draw_clipping_apps() -> st.SearchStrategy[App]:
     """Draw apps whose clients clip, and whose residuals show the unscaled updates."""
 
@@ -193,6 +215,8 @@ def _spare_one_client(app: App, mishaps: list[Mishap]) -> list[Mishap]:
 def _can_happen(app: App, mishap: Mishap) -> bool:
     if mishap.kind in NODE_CHANGES:
         return mishap.round > 1
+    if mishap.kind in DELAYS:
+        return app.is_deployed and app.front_end != "legacy"
     return {
         "eviction": app.front_end.startswith("Compressed"),
         "restart before evaluation": app.evaluates,

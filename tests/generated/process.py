@@ -20,6 +20,8 @@ from tests.generated.app import App
 from tests.generated.front_ends import run_app
 from tests.generated.record import Record
 
+_IS_DEPLOYED = "fl_lowrank.strategies.messaging.late_clients.is_deployed"
+
 
 def observe_app(app: App, *, compresses: bool = True) -> Record:
     """Run an app with its shard size and threads, and its own temporary folder."""
@@ -55,6 +57,9 @@ def _prepare_process(app: App, temporary: Path) -> Iterator[list[str]]:
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, variables))
         stack.enter_context(mock.patch.object(tempfile, "tempdir", str(temporary)))
+        # The rest of a deployment would hide the records that the properties read.
+        if app.is_deployed:
+            stack.enter_context(mock.patch(_IS_DEPLOYED, return_value=True))
         stack.callback(torch.set_num_threads, torch.get_num_threads())
         torch.set_num_threads(app.num_threads)
         stack.callback(logger.removeFilter, collect)

@@ -151,6 +151,8 @@ class Job:
         A part of the app's message, which the app changes once that message has left.
     sizes, contents, deadlines : list
         Of each message: the arrays' bytes, the app's other records, and the expiry.
+    references : list of int
+        The fingerprints of the compressed models that the Message API has sent.
     arrivals : list of Arrival
         The messages with a compressed model that have reached the client.
     known_masks : str
@@ -180,6 +182,7 @@ class Job:
     sizes: list[int] = field(default_factory=list)
     contents: list[Any] = field(default_factory=list)
     deadlines: list[float] = field(default_factory=list)
+    references: list[int] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
     known_masks: str = ""
     num_refusals: int = 0

@@ -9,7 +9,7 @@ import pytest
 from fl_lowrank.plan.rules import Reason
 from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import PROPERTIES, Tally, check_app
-from tests.generated.drawing import draw_apps, draw_ordinary_apps
+from tests.generated.drawing import draw_apps, draw_late_apps, draw_ordinary_apps
 from tests.generated.faults import FAULTS, insert_fault
 from tests.generated.rules import (
     APPS_BY_CHECK,
@@ -35,6 +35,12 @@ RESTARTING_GROUPS = App(
     mishaps=(Mishap("restart", 2, 1), Mishap("reused key", 3, 0)),
     has_checkpoint=True,
 )
+LATE_CLIENT = App(
+    arrays=(ArraySpec((72, 64)),),
+    downlink=True,
+    mishaps=(Mishap("late model", 1, 1), Mishap("late training", 2, 1)),
+    is_deployed=True,
+)
 
 
 def test_a_small_sample_has_all_properties() -> None:
@@ -45,6 +51,7 @@ def test_a_small_sample_has_all_properties() -> None:
         check_sample(check, apps, 2, label)
     check_sample(check, draw_apps(uplink="identity()", downlink=None), 3, "lossless")
     check(RESTARTING_GROUPS)
+    check(LATE_CLIENT)
     assert [name for name in PROPERTIES if not tally.checks[name]] == []
     labels = {label for counts in tally.checks.values() for label in counts}
     assert labels >= {"residual", "shared vector", "mean", "delta", "step-ahead"}
@@ -114,6 +121,12 @@ def test_a_loop_with_a_silent_client_has_all_properties() -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), APPS_WITH_SILENT_CLIENT, 1, "silent")
     assert tally.checks["quiet rounds are cheap"]
+
+
+def test_late_clients_have_all_properties() -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), draw_late_apps(), 20, "late")
+    assert len(tally.checks["late clients catch up"]) == 3
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:

@@ -10,6 +10,7 @@ from copy import deepcopy
 from flwr.app import Array, Context, Message, RecordDict
 from flwr.server import SimpleClientManager
 
+from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.legacy.wire import REQUEST_TYPE, unpack_request
 from fl_lowrank.tools.testing import (
     DUPLICATED,
@@ -19,7 +20,8 @@ from fl_lowrank.tools.testing import (
     LoopbackGrid,
     TimedGrid,
 )
-from tests.generated.app import CRASHES, LOSSES, App
+from fl_lowrank.wire.requests import REQUEST_KEY, Request
+from tests.generated.app import CRASHES, DELAYS, LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
 from tests.generated.record import Call, Job, Node, Record, Transfer
@@ -154,7 +156,8 @@ class WatchedGrid(LoopbackGrid):
         # stopped sees no late one.
         app = self.record.app
         is_last = self.round == app.resume_after + app.is_killed
-        if "late reply" in mishaps and self.clients.compresses and not is_last:
+        is_held = "late reply" in mishaps and mishaps.isdisjoint(DELAYS)
+        if is_held and self.clients.compresses and not is_last:
             return Fault(crash=crash)  # `collect` holds the reply back
         if mishaps.intersection(LOSSES):
             return Fault(reply=LOST, crash=crash)
@@ -184,7 +187,12 @@ class WatchedGrid(LoopbackGrid):
         size = _count_bytes(message.content["arrays"].values())
         others = {key: x for key, x in message.content.items() if key != "arrays"}
         _count_request(self.clients, job, others, size, _count_dense_bytes(job.model))
-        job.deadlines.append(metadata.created_at + metadata.ttl)
+        expiry = metadata.created_at + metadata.ttl
+        if self.record.app.is_deployed and REQUEST_KEY in config:  # it may last longer
+            expiry = Request.unpack(config[REQUEST_KEY]).deadline
+        job.deadlines.append(expiry)
+        if packed := message.content["arrays"].get(REQUEST_KEY):
+            job.references.append(Broadcast.unpack(packed.data).reference)
         self.faults.faults[job.node.index] = self.select_fault(job.mishaps)
         return job
 
@@ -247,7 +255,8 @@ class WatchedTimedGrid(WatchedGrid, TimedGrid):
 
     def select_fault(self, mishaps: set[str]) -> Fault:
         # A reply after the timeout has expired, and is lost.
-        return super().select_fault({m.replace("late", "lost") for m in mishaps})
+        lost = {mishap.replace("late reply", "lost reply") for mishap in mishaps}
+        return super().select_fault(lost)
 
     def is_awaited(self, call_number: int) -> bool:
         return True

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import takewhile
 
 import numpy as np
 
-from tests.generated.app import App
+from tests.generated.app import DELAYS, App
 from tests.generated.behaviors import select_initial_arrays, to_real
 from tests.generated.properties.compare import (
     FRAMING_BYTES,
@@ -34,7 +35,9 @@ def check_every_client(record: Record) -> Iterator[str]:
         last = last_numbers.get(call.client)
         last_numbers[call.client] = number
         is_initial = call.round == 1 and bool(call.trained) and last is None
-        if last is None:
+        if last is None and _follows_late_model(record, call):
+            yield "stored first model"  # so this model is a delta, like the others'
+        elif last is None:
             # A late client that has the initial model receives deltas, like the others.
             if is_initial or not select_initial_arrays(app, call.client):
                 yield from _check_first_model(app, call)
@@ -44,6 +47,13 @@ def check_every_client(record: Record) -> Iterator[str]:
             yield from check_initial_arrays(app, call)
         if app.downlink == "f16()":
             yield from _check_fresh_model(app, call, record.calls[: number + 1])
+
+
+def _follows_late_model(record: Record, call: Call) -> bool:
+    """Return whether a client has stored a model before, in a job that was too late."""
+    own = (job for job in record.sent_jobs if job.client == call.client)
+    earlier = takewhile(lambda job: job.call is not call, own)
+    return any(job.mishaps.intersection(DELAYS) for job in earlier)
 
 
 def _is_like_first(app: App, call: Call, index: int) -> bool:

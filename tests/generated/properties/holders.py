@@ -1,7 +1,8 @@
 """Without replays, no node receives a delta from a model that it never held.
 
 A node has held what it has decoded, and what the node had decoded from which its state
-was copied. Its client key counts for nothing.
+was copied. Its client key counts for nothing. A deployed server may also build on a
+model that it has sent to this very node in vain.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ def check_holders(record: Record) -> Iterator[str]:
                     yield from job.mishaps.intersection(NODE_CHANGES)
                 if not arrival.is_refused:
                     held.update(arrival.chain)
+            if record.app.is_deployed and job.node is node:
+                held.update(job.references)
 
 
 def _check_base(job: Job, arrival: Arrival, held: set[int]) -> str:

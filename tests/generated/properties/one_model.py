@@ -55,6 +55,8 @@ def _check_refusals(record: Record) -> None:
             require(job.client in out_of_step, "references differ", job)
         if job.is_forgotten or (in_context and job.mishaps.intersection(CRASHES)):
             out_of_step.add(job.client)
+        elif record.app.is_deployed and "lost request" in job.mishaps:
+            out_of_step.add(job.client)  # the server guesses that the model has arrived
         elif job.num_runs:
             out_of_step.discard(job.client)
 

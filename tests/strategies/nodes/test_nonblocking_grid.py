@@ -18,12 +18,19 @@ from flwr.supercore.inflatable.inflatable_object import (
 from fl_lowrank.flower.internals import (
     HTTP_GRID_MODULE,
     ErrorCode,
+    NodeInfo,
     Run,
     message_to_proto,
 )
 from fl_lowrank.strategies.nodes import nonblocking_grid as module
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
+from fl_lowrank.strategies.nodes.waiting import (
+    ForwardingGrid,
+    LivenessMonitor,
+    poll_replies,
+)
 from fl_lowrank.tools.testing.transport import become_server, set_metadata
+from tests.support.clock import NEARLY_STOPPED, Clock
 from tests.support.missing_names import expect_one_warning, renamed_in_source
 from tests.support.small_runs import logged
 
@@ -116,6 +123,46 @@ def test_a_slow_upload_does_not_delay_other_replies(link: SuperLink) -> None:
     assert values(grid.pull_messages(["slow"])) == [1.0]
     assert len(link.confirmed) == 3
     assert {*link.pulled.values()} == {1}  # no part is downloaded twice
+
+
+@pytest.mark.parametrize(
+    ("event", "end", "code"),
+    [
+        ("resumes", 100.0, None),
+        ("is aborted", 180.0, ErrorCode.MESSAGE_UNAVAILABLE),
+        ("times out", 300.0, ErrorCode.MESSAGE_UNAVAILABLE),
+        ("never begins", 70.0, ErrorCode.NODE_UNAVAILABLE),
+        ("restarts", 110.0, ErrorCode.NODE_UNAVAILABLE),
+    ],
+)
+def test_an_offline_node_is_awaited_while_its_upload_can_resume(
+    event, end, code, link: SuperLink, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The SuperLink stops listing the node after 60 s."""
+    clock = Clock(monkeypatch, NEARLY_STOPPED)
+    request = Message(RecordDict(), 7, "train", ttl=300.0)
+    set_metadata(request, message_id="slow")
+    parts = []
+    if event != "never begins":
+        parts = link.start_upload("slow", 1.0, complete=False)
+    nodes = [NodeInfo(node_id=7, last_activated_at="at first")]
+    link.GetNodes = lambda _: SimpleNamespace(nodes=nodes)
+    grid = ForwardingGrid(connect(link))
+    waiting, liveness = {"slow": request}, LivenessMonitor(grid)
+    for now in range(0, 400, 10):
+        if now == 60:
+            nodes.clear()
+        if (event, now) == ("resumes", 100):
+            link.pending_parts.clear()
+        if (event, now) == ("restarts", 100):
+            nodes.append(NodeInfo(node_id=7, last_activated_at="again"))
+        if (event, now) == ("is aborted", 180):
+            link.lost.update(parts)
+        if replies := poll_replies(grid, waiting, liveness):
+            break
+        clock.advance(10.0)
+    (reply,) = replies
+    assert (now, reply.error.code if reply.has_error() else None) == (end, code)
 
 
 def test_a_prefetched_reply_is_returned_once(link: SuperLink) -> None:

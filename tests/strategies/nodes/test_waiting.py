@@ -142,9 +142,12 @@ def test_run_does_not_end_while_a_node_is_downloading(
 
     grid.network.on_request = delay
     strategy = wrap(FedBuff(3, 2, fraction_evaluate=0.0))
-    result = train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
+    with logged() as lines:
+        result = train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert list(result.train_metrics_clientapp) == [1, 2, 3]
     assert end <= grid.now < end + 2.0
+    warning = f"last messages: {slow}. Restart their SuperNodes"
+    assert any(warning in line for line in lines) == (end == 180.0)
 
 
 @pytest.mark.ci

@@ -15,9 +15,10 @@ from torch.autograd.function import BackwardCFunction
 
 from fl_lowrank.errors import InputError, SettingError, require_kind
 from fl_lowrank.initial_model import LOADING, restore_generators
+from fl_lowrank.numerics.entries import view_as_real
 
 from .importance import GradientFn
-from .model_tensors import match_tensors, parse_names, view_as_real
+from .model_tensors import match_tensors, parse_names
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 #: Takes the model, the request and the context; returns a loss, or yields several.

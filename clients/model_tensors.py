@@ -9,11 +9,11 @@ from logging import WARNING
 from statistics import fmean
 from typing import Any
 
-import torch
 from flwr.app import Context
 from torch import Tensor, nn
 
 from fl_lowrank.errors import InputError, SettingError
+from fl_lowrank.numerics.entries import view_as_real
 from fl_lowrank.research.importance.solver import format_names
 
 from .run_log import log_once
@@ -87,11 +87,6 @@ def match_tensors(
         f"If the client renames the arrays, or sends a part as a list, {_ADVICE}"
     )
     raise InputError(msg)
-
-
-def view_as_real(x: Tensor) -> Tensor:
-    """View complex numbers as pairs of reals, which is how the mod passes them."""
-    return torch.view_as_real(x.resolve_conj()) if x.is_complex() else x
 
 
 def _list_candidates(

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW, Optimizer
 
 from fl_lowrank.errors import SettingError
-from fl_lowrank.numerics.entries import working_dtype
+from fl_lowrank.numerics.entries import view_as_real, working_dtype
 from fl_lowrank.research.moments import FIRST, KEY, SECOND, STEPS
 
 #: Name components added by torch.compile, FSDP and activation checkpointing.
@@ -175,11 +175,6 @@ def _unwrapped(name: str, model: nn.Module) -> str:
     return ".".join(kept)
 
 
-def _as_real(x: Tensor) -> Tensor:
-    """View complex values as pairs of real values, as for models."""
-    return torch.view_as_real(x) if x.is_complex() else x
-
-
 def _lacks_imaginary_part(moment: Tensor, parameter: Tensor) -> bool:
     """Return whether a moment lacks its imaginary part, as in older releases."""
     return parameter.is_complex() and moment.shape == parameter.shape
@@ -187,7 +182,7 @@ def _lacks_imaginary_part(moment: Tensor, parameter: Tensor) -> bool:
 
 def _to_numpy(x: Tensor) -> np.ndarray[Any, np.dtype[Any]]:
     """Convert a tensor to NumPy; bfloat16, which NumPy lacks, becomes float32."""
-    real = _as_real(x.detach())
+    real = view_as_real(x.detach())
     return real.to("cpu", working_dtype(real.dtype)).numpy()
 
 
@@ -196,7 +191,7 @@ def _match_parameter(x: Tensor, parameter: Tensor, name: str) -> Tensor:
 
     Fused optimizers pair the entries of both tensors by their order in memory.
     """
-    wanted = _as_real(parameter)
+    wanted = view_as_real(parameter)
     if x.shape != wanted.shape:
         msg = (
             f"moments: expected {name!r} to have the shape {tuple(x.shape)}, as on "

@@ -35,6 +35,7 @@ from torch import Tensor
 from .codecs.numbers import unpack_mask
 from .codecs.packed_symbols import PackedSymbols
 from .errors import InputError
+from .numerics.entries import require_real, view_as_real
 from .numerics.partial_sums import Addend, Coded, Dense
 from .rng import Rng
 from .runtime.default_device import cpu_by_default
@@ -495,6 +496,7 @@ def all_finite(x: Tensor) -> bool:
     A finite sum implies finite terms, so one fast pass suffices unless the sum
     overflows.
     """
+    x = view_as_real(x)
     sums = torch.float64 if x.dtype == torch.float64 else torch.float32
     total = x.detach().sum(dtype=sums)
     return math.isfinite(float(total)) or bool(torch.isfinite(x).all())
@@ -509,6 +511,7 @@ def check_dtype(who: str, x: Tensor) -> Tensor:
         If ``x`` is not a floating-point tensor.
     """
     if x.dtype not in FLOAT_DTYPES:
+        require_real(who, x.dtype)
         msg = (
             f"{who}: expected float16, bfloat16, float32 or float64, found {x.dtype}; "
             "use identity() for integer tensors"

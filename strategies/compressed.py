@@ -206,10 +206,10 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         that mean instead. By default this is true for the Flower strategies that do,
         and false for custom aggregations. An app that adds its own noise must omit
         ``linear=True``, since the exact mean would replace its noisy BatchNorm
-        statistics. Flower's wrappers for client-side clipping receive individual
-        replies despite ``linear=True``. In the legacy API the strategy always
-        receives individual results, and this setting only decides whether a result is
-        rejected if its shapes differ from those of most results.
+        statistics; the log warns of that. Flower's wrappers for client-side clipping
+        receive individual replies despite ``linear=True``. In the legacy API the
+        strategy always receives individual results, and this setting only decides
+        whether a result is rejected if its shapes differ from those of most results.
     seed : int, optional
         The seed of the compressors' random numbers, and of client sampling in the
         Message API. By default the compressors use 0, and each run draws its sampling
@@ -462,7 +462,8 @@ class Compressed(ForwardedAttributes, OutermostWrapper, Strategy):
         ProtocolError
             If no client registers, or the checkpoint cannot be read. Also after three
             rounds in a row without a usable reply, if the run has never had one, or if
-            fl-lowrank has rejected the replies.
+            fl-lowrank has rejected the replies. Of the first twenty rounds, those in
+            which a deployed client is catching up do not count.
         SettingError
             If the checkpoint has a different model, strategy or error-feedback method,
             or if ``evict`` names an unknown client.

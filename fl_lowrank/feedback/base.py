@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from ..errors import InputError, SettingError
+from ..numerics.entries import require_real
 from ..types import Exact, Guarantee, NoGuarantee, Shape, Unbiased, weakest
 from ..types import Tensors as Tensors
 
@@ -310,6 +311,7 @@ class EF(Feedback):
 
     def _stored(self, x: Tensor) -> Tensor:
         """Round to the storage dtype; raise `InputError` on overflow."""
+        require_real("ef with precision=", x.dtype)
         stored = x.to(_PRECISIONS[str(self.precision)])
         if bool(stored.isinf().any()):
             msg = (

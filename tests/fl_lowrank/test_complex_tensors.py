@@ -48,6 +48,7 @@ REFUSING = {
     "Svd.factorise": lambda: fll.Svd(rank=1).factorise(COMPLEX, 1, {}, RNG),
     "TensorTrain.factorise": lambda: fll.TensorTrain.factorise(CUBE, 2, 0.0),
     "Tucker.factorise": lambda: fll.Tucker.factorise(CUBE, 2, 0.0),
+    "ef(precision=)": lambda: run_feedback(fll.feedback.EF("float16"), COMPLEX),
     "allocate.settings": lambda: allocate.settings({"x": COMPLEX}, 100),
     "check_guarantee_on": lambda: checks.check_guarantee_on(TOPK, COMPLEX),
     "laplacian": lambda: RING.laplacian(COMPLEX[:, 0]),
@@ -112,3 +113,8 @@ def test_a_linear_function_keeps_imaginary_parts(name):
 def test_a_complex_tensor_can_be_a_mask():
     assert report.is_mask(torch.tensor([1 + 2j, complex(0, -torch.inf)]))
     assert not report.is_mask(torch.tensor([1 + 2j, complex(0, torch.inf)]))
+
+
+def test_an_infinite_imaginary_part_is_not_finite():
+    assert fll.types.all_finite(COMPLEX)
+    assert not fll.types.all_finite(torch.tensor([complex(1, torch.inf)]))

@@ -14,7 +14,6 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from ...errors import ProtocolError, SettingError, require_at_least, require_kind
-from ...numerics.entries import view_as_real
 from ...runtime.default_device import cpu_by_default
 from ...types import all_finite
 from ...wire.framing import checksum
@@ -234,7 +233,7 @@ class CompressionState:
     ) -> tuple[bytes, list[int]]:
         """Encode this process's message; return it with all processes' sizes."""
         data, size, error = b"", _NOT_FINITE, None
-        if all(all_finite(view_as_real(bucket.buffer)) for bucket in buckets):
+        if all(all_finite(bucket.buffer) for bucket in buckets):
             gradients = _gradients(buckets)
             if self._scaler is not None:
                 scale = self._scaler.get_scale()

@@ -217,7 +217,8 @@ class CompressedMean:
         ProtocolError
             If the state belongs to a different error-feedback method or model.
         """
-        memory, found = state_dict["memory"], state_dict["feedback"]
+        memory = self._add_imaginary_parts(state_dict["memory"])
+        found = state_dict["feedback"]
         shapes = {name: t.shape for name, t in self.layout.items()}
         if found != str(self.feedback) or not self.feedback.fits(memory, shapes):
             msg = (
@@ -228,9 +229,19 @@ class CompressedMean:
             raise ProtocolError(msg)
         self.turn = state_dict["turn"]
         self._memory = {key: memory[key].to(x) for key, x in self._memory.items()}
-        self._total = dict(state_dict["total"])
+        self._total = self._add_imaginary_parts(state_dict["total"])
         self._compressors = dict(state_dict["compressors"])
         self._sent = None
+
+    def _add_imaginary_parts(self, stored: Tensors) -> dict[str, Tensor]:
+        """Complete a state of release 0.21 or earlier, which has only real parts."""
+        completed = dict(stored)
+        for name, like in self._like.items():
+            for key in stored.keys() & {name, *self.feedback.keys([name])}:
+                real = stored[key]
+                if like.dtype.is_complex and tuple(real.shape) == like.shape:
+                    completed[key] = torch.stack((real, torch.zeros_like(real)), -1)
+        return completed
 
     def _working_copy(self, name: str, x: Tensor | None) -> Tensor:
         """Validate a tensor of the update, and copy it to the real working dtype."""

@@ -203,6 +203,20 @@ def test_complex_updates_are_sent_and_resumed_like_pairs(feedback: str) -> None:
         mean.load_state_dict(saved)
 
 
+@pytest.mark.parametrize("feedback", ["ef", "ef21"])
+def test_a_state_with_only_real_parts_is_resumed(feedback: str) -> None:
+    """Release 0.21 dropped imaginary parts, and so saved the state of a real model."""
+    update = {"x": torch.tensor([1 + 5j, 2 + 6j, 3 + 7j, 4 + 8j])}
+    real = {"x": update["x"].real}
+    old = fll.CompressedMean(real, "topk(k=1)", feedback, rank=0)
+    old.decode([old.encode(real)])
+    mean = fll.CompressedMean(update, "identity()", feedback, rank=0)
+    mean.load_state_dict(old.state_dict())
+    residual = torch.tensor([1.0, 2.0, 3.0, 0.0]) if feedback == "ef" else 0.0
+    found = mean.decode([mean.encode(update)])["x"]
+    torch.testing.assert_close(found, update["x"] + residual)
+
+
 def test_a_real_update_fits_a_complex_tensor_but_not_the_reverse() -> None:
     real, complex_ = {"x": torch.tensor([1.0, 2.0])}, {"x": torch.tensor([1j, 2j])}
     mean = fll.CompressedMean(complex_, "identity()", rank=0)

@@ -59,7 +59,10 @@ def _describe_slow_links(runs: Results) -> Iterator[list[str]]:
             deployment.read_round(runs, up, compressed=x) for x in (False, True)
         )
         ratio = sum(plain_sizes) / sum(sizes)
-        yield [model, "2", link, *_format_deployed(ratio, plain, compressed)]
+        saving, seconds = _format_deployed(ratio, plain, compressed)
+        if runs.average("num_rounds", mbit_up=up, compressed=False) == 1:
+            seconds += " (a first round)"
+        yield [model, "2", link, saving, seconds]
 
 
 def _describe_large_model(runs: Results) -> Iterator[list[str]]:

@@ -7,6 +7,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
@@ -20,6 +21,7 @@ from tests.deployment.counting_proxy import Link
 from tests.deployment.federation import Federation
 
 from .. import sockets
+from . import slow_client
 from .results import Benchmark, Figures, Results, format_table, pair_runs
 
 #: The model of each pair of rows, and the Mbit/s of its uplink and downlink.
@@ -165,9 +167,16 @@ def tabulate_overhead(results: Results) -> str:
     return format_table(headings, rows)
 
 
+def measure_slow_link(**settings: Any) -> Figures:
+    """Measure a run of either table; only the slow client's runs have a timeout."""
+    measure = slow_client.measure if "timeout" in settings else measure_rounds
+    return measure(**settings)
+
+
+_ROUND_RUNS = [{"model": x, "mbit_up": up, "mbit_down": down} for x, up, down in LINKS]
 SLOW_LINKS = Benchmark(
-    measure_rounds,
-    pair_runs({"model": x, "mbit_up": up, "mbit_down": down} for x, up, down in LINKS),
+    measure_slow_link,
+    pair_runs([*_ROUND_RUNS, slow_client.CASE]),
     tabulate_rounds,
     needs_idle_machine=True,
 )

@@ -21,6 +21,7 @@ from . import (
     ram,
     secure,
     short_runs,
+    slow_client,
     tables,
     training,
     whole_runs,
@@ -279,17 +280,30 @@ def summarize_default(results: Mapping[str, Results]) -> str:
 
 
 def summarize_round_times(results: Mapping[str, Results]) -> str:
-    """Return the README's sentence on a round's duration on the slowest link."""
+    """Return the README's sentences on the slowest link, and on the slow client."""
     mbit = next(up for model, up, _ in deployment.LINKS if model == "resnet18")
     read_round = partial(deployment.read_round, results["slow-links"], mbit)
-    plain, *_ = read_round(compressed=False)
+    plain, *_ = read_round(compressed=False, is_first=True)
     first, *_ = read_round(compressed=True, is_first=True)
     later, *_ = read_round(compressed=True)
     return (
-        f"At {mbit} Mbit/s with TLS, a {_link('deployed round', 'slow-links')} of "
-        f"ResNet-18 took **{later:.0f} s instead of {plain:.0f} s** in one run, and "
-        f"the first round {first:.0f} s. Without a smaller chunk size, plain Flower "
-        "completes no round there. On fast links, small models take longer.\n"
+        f"At {mbit} Mbit/s with TLS, the first {_link('deployed round', 'slow-links')} "
+        f"of ResNet-18 took **{first:.0f} s instead of {plain:.0f} s** in one run, and "
+        f"later rounds {later:.0f} s. Without a smaller chunk size, plain Flower "
+        "completes no round there. On fast links, small models take longer.\n\n"
+        f"{_describe_slow_client(results['slow-links'])}\n"
+    )
+
+
+def _describe_slow_client(runs: Results) -> str:
+    plain, own = (
+        slow_client.describe_rounds(runs, compressed=flag) for flag in (False, True)
+    )
+    case = slow_client.CASE
+    return (
+        f"In a run of {case['num_rounds']} rounds, a "
+        f"{_link('slow client', 'slow-links')} whose first round exceeded the timeout "
+        f"contributed to **rounds {own}**, and with plain Flower to {plain}."
     )
 
 
@@ -355,6 +369,7 @@ SUMMARIES = {
     "default-highlights": summarize_default,
     "typical-saving": summarize_typical_saving,
     "round-times": summarize_round_times,
+    "slow-client": slow_client.tabulate,
     "main-costs": summarize_main_costs,
     "costs": summarize_costs,
 }

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import copy
 import math
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from flwr.app import Message, RecordDict
+from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Strategy
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.flower.internals import ErrorCode
+from fl_lowrank.flower.internals import ErrorCode, Run
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.nodes import registration, registry, sampling, waiting
 from fl_lowrank.strategies.nodes.lost_replies import LostReplyDetector
-from fl_lowrank.strategies.nodes.waiting import send_and_receive
+from fl_lowrank.strategies.nodes.waiting import (
+    ForwardingGrid,
+    ReplyCollector,
+    await_delivery,
+    poll_replies,
+    send_and_receive,
+)
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.support.http_network import NUM_NODES, Network
@@ -118,6 +127,28 @@ def test_fedbuff_does_not_wait_for_a_node_that_is_busy_at_the_start(
     train(strategy, grid=grid, num_rounds=3, timeout=3600.0)
     assert grid.now < 10.0
     assert set(strategy.ledger.clients) == {"partition-0", "partition-1"}
+
+
+@pytest.mark.parametrize(
+    ("received", "leaves", "end", "warns"),
+    [
+        (4.0, math.inf, 4.0, False),
+        (math.inf, 5.0, 5.0, False),
+        (math.inf, math.inf, 180.0, True),
+    ],
+    ids=["arrives", "node leaves", "never arrives"],
+)
+def test_the_wait_for_a_last_download_ends(
+    received, leaves, end, warns, deployed, monkeypatch
+) -> None:
+    grid = deployed(monkeypatch, away={2: (leaves, math.inf)})
+    slow, requests = grid.network.node_ids[2], grid.requests()
+    grid.receives[slow] = received
+    grid.push_messages(requests)
+    with logged() as lines:
+        await_delivery(grid, requests)
+    assert grid.now == end
+    assert [f"last messages: {slow}. Restart" in x for x in lines] == [True] * warns
 
 
 @pytest.mark.ci
@@ -271,6 +302,76 @@ def test_a_wait_without_timeout_ends_when_the_request_expires(
     assert error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
     assert error.metadata.reply_to_message_id == requests[1].metadata.message_id
     assert 45.0 < grid.now < 51.0
+
+
+def test_an_expired_request_is_given_up_in_all_wrappers(deployed, monkeypatch) -> None:
+    given_up = []
+
+    class Inner(ForwardingGrid):
+        def give_up(self, message_ids) -> None:
+            given_up.extend(message_ids)
+
+    grid = deployed(monkeypatch, {1: math.inf})
+    requests = grid.requests()
+    ids = grid.push_messages(requests)
+    awaited = dict(zip(ids, requests, strict=True))
+    grid.now = requests[1].metadata.ttl + 1.0
+    replies = poll_replies(ForwardingGrid(Inner(grid)), awaited, None)
+    assert (len(replies), given_up, awaited) == (NUM_NODES, [ids[1]], {})
+
+
+def test_a_wait_polls_again_before_a_request_expires(deployed, monkeypatch) -> None:
+    """The SuperLink drops a reply together with its request."""
+    grid = deployed(monkeypatch, {0: 4.6})
+    request = grid.requests()[0]
+    request.metadata.ttl = 4.9
+    (reply,) = send_and_receive(grid, [request])
+    assert reply.has_content()
+    assert grid.now < 4.9
+
+
+def test_a_wait_ends_with_the_last_reply(deployed, monkeypatch) -> None:
+    grid = deployed(monkeypatch, {1: 2.0})
+    assert len(send_and_receive(grid, grid.requests(), timeout=60.0)) == NUM_NODES
+    assert grid.now == 2.0
+
+
+@pytest.mark.usefixtures("deployed")
+def test_flowers_other_grids_are_polled_at_their_own_interval(monkeypatch) -> None:
+    class Simulation(Network):
+        send_and_receive = Grid.send_and_receive  # of Flower, but not of HttpGrid
+        pull_interval = 0.125
+
+    grid = Simulation(monkeypatch, {1: 0.2})
+    assert len(send_and_receive(grid, grid.requests())) == NUM_NODES
+    assert grid.now == 0.25
+
+
+def test_replies_are_downloaded_while_the_server_is_busy(deployed, monkeypatch) -> None:
+    has_prefetched = threading.Event()
+
+    class Prefetching(ForwardingGrid):
+        def prefetch_replies(self, message_ids) -> None:
+            has_prefetched.set()
+
+    monkeypatch.setattr(waiting, "POLL_SECONDS", 0.001)
+    grid = deployed(monkeypatch)
+    for outer in grid, ForwardingGrid(Prefetching(grid)):  # Flower's cannot prefetch
+        collector = ReplyCollector(outer)
+        collector.send(grid.requests())
+        with collector.prefetch_meanwhile():
+            assert outer is grid or has_prefetched.wait(60.0)
+        assert len(collector.receive()) == NUM_NODES
+
+
+def test_a_copy_of_a_wrapper_forwards_to_the_same_grid() -> None:
+    """``copy`` looks up attributes before the copy has a grid to forward them to."""
+    wrapper = copy.copy(ForwardingGrid(LoopbackGrid(quadratic_app(), 1)))
+    with pytest.raises(RuntimeError, match="LoopbackGrid: cannot switch to run 7"):
+        wrapper.set_run(Run.create_empty(7))
+    query = Message(RecordDict(), wrapper.node_ids[0], "query")
+    (reply,) = wrapper.send_and_receive([query])
+    assert reply.metadata.reply_to_message_id == query.metadata.message_id
 
 
 @pytest.mark.ci

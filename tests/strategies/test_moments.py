@@ -19,7 +19,7 @@ from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import EF, Plain
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.protocol_versions import NEWEST
+from fl_lowrank.protocol_versions import NEWEST_FORMATS
 from fl_lowrank.research.moments import MomentsMessage
 from fl_lowrank.research.moments.settings import COMPACT
 from fl_lowrank.rng import stream
@@ -413,7 +413,7 @@ def test_moment_requests_match_the_clients_protocol_version(
             sent = MomentsMessage.unpack(record[REQUEST_KEY].data)
             request = Request.unpack(sent.request)
             specs.add(request.codec)
-            assert request.protocol_version == NEWEST  # the same version as for models
+            assert request.protocol_version == NEWEST_FORMATS  # as for models
 
     grid.on_request = record_call
     result = federation.run(make_strategy(moments=True), grid=grid, num_rounds=1)

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from threading import get_ident
 
 import numpy as np
 import pytest
@@ -112,7 +113,11 @@ class QueueNetwork:
     ) -> None:
         self.link = link
         self.clock = Clock(monkeypatch, NEARLY_STOPPED)
-        monkeypatch.setattr(time, "sleep", self.clock.advance)
+        sleeps, real_sleep = {get_ident(): self.clock.advance}, time.sleep
+        # A thread that another test has left behind must not advance the clock.
+        monkeypatch.setattr(
+            time, "sleep", lambda seconds: sleeps.get(get_ident(), real_sleep)(seconds)
+        )
         monkeypatch.setattr(sys, "argv", ["flwr-serverapp"])
         become_server(1)
         self._run, self.node = Run.create_empty(1), None

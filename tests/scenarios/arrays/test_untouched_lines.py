@@ -114,7 +114,8 @@ def test_the_trained_entries_arrive():
 def test_masks_are_small_and_not_sent_to_an_older_server(uplink, has_mask, monkeypatch):
     start = {"table": np.random.default_rng(0).standard_normal((300, 200), "f4")}
     size = run(uplink, start=start)[1].bytes_of(direction="up")
-    monkeypatch.setattr(protocol_versions, "NEWEST", protocol_versions.KEPT_LINES - 1)
+    older = protocol_versions.KEPT_LINES - 1
+    monkeypatch.setattr(protocol_versions, "NEWEST_FORMATS", older)
     old_size = run(uplink, start=start)[1].bytes_of(direction="up")
     assert (size != old_size) == has_mask
     assert size < 1.02 * old_size

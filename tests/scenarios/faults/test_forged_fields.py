@@ -170,6 +170,7 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "keeps_short_arrays": st.booleans(),
     "keeps_values": st.booleans(),
     "asks_nmse": st.booleans(),
+    "is_late": st.booleans(),
 }
 
 

@@ -130,15 +130,16 @@ def test_the_bit_limit_applies_to_a_late_client_without_a_residual(
 class Proxy(Grid):
     """An app's own Grid class, which waits by itself."""
 
-    set_run = run = create_message = get_nodes = pull_messages = push_messages = None
+    set_run = run = create_message = get_nodes = push_messages = None
 
     def __init__(self, grid):
-        self.get_node_ids = grid.get_node_ids
-        self.pull_messages = grid.pull_messages
         self.grid = grid
 
     def get_node_ids(self):
-        """Replaced by the instance."""
+        return self.grid.get_node_ids()
+
+    def pull_messages(self, message_ids):
+        return self.grid.pull_messages(message_ids)
 
     def send_and_receive(self, messages, *, timeout=None):
         return waiting.send_and_receive(self.grid, messages, timeout=timeout)
@@ -195,7 +196,7 @@ def test_a_fleet_of_only_slow_clients_catches_up(monkeypatch):
     assert list_contributions(result)[0] > 3  # three empty rounds would end a run
 
 
-def test_a_fleet_that_never_fits_ends_the_run_after_twenty_more_rounds(monkeypatch):
+def test_a_fleet_that_never_fits_gets_twenty_more_rounds(monkeypatch):
     grid = create_queue_grid(monkeypatch, Link(1000.0, {1: 1e4}), num_nodes=1)
     with pytest.raises(ProtocolError, match="3 rounds in a row without a usable reply"):
         run(grid, 30, timeout=2.0)
@@ -203,7 +204,7 @@ def test_a_fleet_that_never_fits_ends_the_run_after_twenty_more_rounds(monkeypat
 
 
 def test_a_client_that_never_fits_is_sent_no_second_model(monkeypatch):
-    """Beyond round 10, its absence also leaves the requests of both clients alone."""
+    """Its absence tightens no error target, and raises no size target."""
     stalls = dict.fromkeys(range(1, 13), 3 * TIMEOUT)
     grid = create_queue_grid(monkeypatch, Link(FAST, stalls))
     strategy = Compressed(create_fedavg(), seed=0)
@@ -232,11 +233,14 @@ def test_the_mark_ends_after_ten_rounds(rounds_ago, is_marked, monkeypatch):
     assert (request.is_late, request.follows_absence) == (is_marked, not is_marked)
 
 
+def create_message(grid, purpose="train", ttl=None):
+    config = ConfigRecord({"server-round": 1})
+    content = RecordDict({"arrays": record_of(w=INITIAL), "config": config})
+    return Message(content, grid.node_ids[0], purpose, ttl=ttl)
+
+
 def send_model(grid, ttl=None, timeout=TIMEOUT):
-    content = {"arrays": record_of(w=INITIAL), "config": ConfigRecord()}
-    content["config"]["server-round"] = 1
-    message = Message(RecordDict(content), grid.node_ids[0], "train", ttl=ttl)
-    return grid.send_and_receive([message], timeout=timeout)
+    return grid.send_and_receive([create_message(grid, ttl=ttl)], timeout=timeout)
 
 
 @pytest.mark.parametrize(
@@ -277,6 +281,18 @@ def test_an_update_is_uploaded_until_five_seconds_after_the_deadline(
     (job,) = grid.jobs
     assert (job.reply_bytes > 1000) == uploads
     assert uploads or "so its result is not sent" in job.refusal
+
+
+def test_a_late_evaluation_sends_no_result(monkeypatch):
+    def stall(message, context, call_next):
+        time.sleep(2 * TIMEOUT)
+        return call_next(message, context)
+
+    mods = [CompressionMod(memory=ContextHome()), stall]
+    grid = create_queue_grid(monkeypatch, Link(math.inf), 1, mods)
+    message = create_message(grid, "evaluate")
+    CompressedGrid(grid).send_and_receive([message], timeout=TIMEOUT)
+    assert "so its result is not sent" in grid.jobs[0].refusal
 
 
 def test_a_late_client_stores_the_model_and_does_not_train(monkeypatch):
@@ -336,6 +352,16 @@ def test_the_server_does_not_build_on_a_message_that_cannot_be_answered(
     ] * 2
 
 
+def test_the_server_does_not_build_on_a_message_that_flower_rejects(monkeypatch):
+    grid = create_queue_grid(monkeypatch, Link(FAST), num_nodes=1)
+    wrapped = CompressedGrid(grid, registration=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(grid, "push_messages", lambda messages: [None])
+        wrapped.push_messages([create_message(grid)])
+    send_model(wrapped)
+    assert [(job.is_first, job.request.is_late) for job in grid.jobs] == [(True, False)]
+
+
 @pytest.mark.parametrize(("seconds", "has_timed_out"), [(9.0, False), (10.1, True)])
 def test_an_aborted_upload_is_no_timeout(seconds, has_timed_out, monkeypatch):
     """Both have the same error code."""
@@ -370,6 +396,15 @@ def test_a_resumed_run_knows_that_a_client_is_late(monkeypatch, tmp_path):
     assert_catches_up(run(grid, 9, strategy, evaluate_fn=watch), 9, by_round=8)
     assert grid.jobs[2].request.is_late
     assert set(losses) == {0}
+
+
+def test_a_client_stays_late_under_a_new_node_id(monkeypatch):
+    grid = create_queue_grid(monkeypatch, Link(FAST, lost={1}), num_nodes=1)
+    strategy = Compressed(create_fedavg())
+    run(grid, 1, strategy)
+    state = run_state_of(strategy)
+    state.assign_owners({"partition-0": grid.node_ids[0] + 1})
+    assert state.clients.get_entry("partition-0").late_round == 1
 
 
 def test_ef21_keeps_both_ends_equal_while_a_client_catches_up(monkeypatch):
@@ -419,7 +454,7 @@ def test_a_held_privacy_wrapper_gets_the_same_errors(monkeypatch):
             if is_last_release:
                 use_last_release(patch, "client")
             grid = create_queue_grid(patch, Link(FAST, {2: 1.3 * TIMEOUT}))
-            push = grid.push_messages  # the upload makes a request expire in the wait
+            push = grid.push_messages  # a slow push lets a request expire in the wait
             grid.push_messages = lambda m: grid.clock.advance(0.2) or push(m)
             strategy = hold(Watching(create_fedavg(), 0.01, 1.0, 2))
             run(CompressedGrid(grid, strategy=strategy), 3, strategy)

@@ -261,9 +261,14 @@ def _redirect_reply(reply: Message, message_id: str) -> Message:
     return make_message(metadata=metadata, content=reply.content)
 
 
+def find_expiry(request: Metadata) -> float:
+    """Return the Unix time at which a request's time-to-live ends."""
+    return request.created_at + request.ttl
+
+
 def renew_message(first: Metadata, content: RecordDict, now: float) -> Message | None:
     """Return a new message that expires with an earlier one; None if too late."""
-    ttl = first.created_at + first.ttl - now
+    ttl = find_expiry(first) - now
     if ttl < _MIN_TTL_SECONDS:
         return None
     return Message(

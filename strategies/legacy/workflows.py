@@ -26,6 +26,7 @@ from fl_lowrank.legacy import masked, wire
 
 from ..incoming.matching import (
     error_reply,
+    find_expiry,
     is_compressed,
     renew_message,
     restore_first_ids,
@@ -206,7 +207,7 @@ def _on_push(
     expired = [
         id_
         for id_, (_, message) in transport.pushed.copy().items()
-        if message.metadata.created_at + message.metadata.ttl <= oldest
+        if find_expiry(message.metadata) <= oldest
     ]
     if not transport.is_sending:
         _receive(transport, [], awaited=expired)

@@ -21,8 +21,7 @@ from fl_lowrank.defaults import MAX_ABSENCE
 from fl_lowrank.flower.internals import ErrorCode, is_deployed
 from fl_lowrank.protocol_versions import LATE_CLIENTS
 
-from ..incoming.matching import PendingRequest
-from ..nodes.waiting import find_expiry
+from ..incoming.matching import PendingRequest, find_expiry
 from .in_flight import SentMessage
 from .run_state import RunState
 

@@ -67,6 +67,7 @@ RELEASES = {
     "6bbe198": ["message", "legacy"],
     "081dfb6": ["message", "legacy"],
     "bf2461b": ["message", "legacy"],
+    "fe46292": ["message", "legacy"],
 }
 #: The releases whose internal modules can still be imported: 0.10 and later.
 WITH_KEPT_MODULES = list(RELEASES)[list(RELEASES).index("fdc20b1") :]
@@ -221,6 +222,8 @@ def test_old_and_new_releases_train_together(
         mark_case("081dfb6", "message", 50_000),
         mark_case("bf2461b", "legacy", None),
         mark_case("bf2461b", "message", 50_000),
+        mark_case("fe46292", "legacy", None),
+        mark_case("fe46292", "message", 50_000),
     ],
     indirect=["old"],
 )

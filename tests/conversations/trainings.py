@@ -46,7 +46,7 @@ from clients import (
 from fl_lowrank import topology
 from fl_lowrank.flower.coalescing import is_coalesced, separate
 from fl_lowrank.mixing import metropolis
-from simulations.loopback import Faults, LoopbackGrid, RandomFaults
+from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
 from strategies import (
     AsynchronousGossip,
     Compressed,

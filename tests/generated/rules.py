@@ -6,7 +6,6 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
-from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.drawing import draw_apps, draw_clipping_apps, draw_ordinary_apps
 from tests.generated.properties.targets import TARGETS
@@ -263,12 +262,12 @@ FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
 LARGE_FLEET_CHOICES: dict[str, list[Any]] = _COMPRESSED | {
     "arrays": [(ArraySpec((72, 64)),)],
     "uplink": ["topk(fraction=0.2)", "sign()"],
-    "replays": ["auto", False],
+    "replays": [True, False],
     "own_models": ["none"],
     "storage": ["context"],
     "has_checkpoint": [True],
     "is_sampled": [False],
-    "num_clients": [MAX_ENCODINGS + 2, MAX_ENCODINGS + 4],
+    "num_clients": [18, 20],
     "num_uneven_rounds": [5],
     "num_rounds": [11],
     "resume_after": [0, 0, 3, 6],

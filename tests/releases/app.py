@@ -23,8 +23,12 @@ from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.serverapp.strategy import FedAvg
 
 import clients
-from simulations.loopback import LoopbackGrid
 from strategies import Compressed
+
+try:
+    from fl_lowrank.tools.testing import LoopbackGrid
+except ImportError:  # in the first releases
+    from simulations.loopback import LoopbackGrid
 
 NUM_CLIENTS = 2
 #: If this environment variable is not empty, the model starts small and in float64.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.client import apply_broadcast
 from fl_lowrank.downlink.message import Broadcast
@@ -15,12 +14,11 @@ from fl_lowrank.flower.conversions import record_of_views, record_to_tensors
 from fl_lowrank.flower.model import Model
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.parsing.scheduled import parse_scheduled
-from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.strategies.checkpoint.references import ReferenceFolder
 from fl_lowrank.strategies.messaging.packing import build_messages
 from fl_lowrank.wire.requests import REQUEST_KEY, TRAIN, Request
 
-#: The root mean square of the updates that clients report.
+#: The root mean square of a round's update.
 UPDATE = 0.01
 
 
@@ -55,14 +53,12 @@ class Network:
         self.costs = {}
         self._count = 0
 
-    def send(self, model, number, clients="a", *, version=NEWEST, trains=True, lose=""):
+    def send(self, model, number, clients="a", *, trains=True, lose=""):
         """Return what each client decodes; ``lose`` is "request" or "reply"."""
         server = self.server
         server.begin(number, clients, trains=trains)
         own = dict.fromkeys(clients, ())
-        sender, routes = server.send(
-            to_model(model), Capabilities(version), own, self.num_nodes
-        )
+        sender, routes = server.send(to_model(model), own, self.num_nodes)
         found = {}
         built = build_messages(sender, routes)
         server.finish(sender)
@@ -74,7 +70,6 @@ class Network:
                 found[client] = self._apply(client, record_to_tensors(whole))
             if not lose:
                 server.record_reply(client)
-                server.activity.record_update(client, number, UPDATE)
         return found
 
     def _apply(self, client, whole):

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from tests.generated.app import App
 from tests.generated.behaviors import Model
 from tests.generated.properties.compare import require
@@ -28,7 +27,7 @@ def check_quiet_rounds(record: Record) -> Iterator[str]:
     for job in settled:
         is_first = any(arrival.is_first for arrival in job.arrivals)
         require(not is_first, "first messages do not stop", job)
-        yield "large fleet" if app.num_clients > MAX_ENCODINGS else "small fleet"
+        yield "large fleet" if app.num_clients > 16 else "small fleet"
     # The clients of FedBuff hold different versions, even if all is well.
     if settled and app.own_models == "none" and app.front_end != "FedBuff":
         yield from _check_references(record, settled[-1].model)
@@ -59,6 +58,6 @@ def _check_references(record: Record, model: Model) -> Iterator[str]:
     """Count the last checkpoint's references by the files of their largest array."""
     if files := record.stored[max(record.stored)]:
         count = sum(size >= max(x.nbytes for x in model.values()) for size in files)
-        limit = MAX_ENCODINGS + (record.app.initial_arrays != "none")
+        limit = record.app.num_clients + (record.app.initial_arrays != "none")
         require(count <= limit, "references do not merge", f"{count} are stored")
         yield "retained references"

@@ -14,7 +14,8 @@ depend on DDP's bucket assignment.
 
 If any process has non-finite gradients, as happens with a ``GradScaler`` in
 mixed-precision training, that step is sent uncompressed and the residuals are
-unchanged.
+unchanged. The error-feedback state of a parameter that no process has used in a step
+is also unchanged.
 """
 
 from __future__ import annotations

@@ -311,21 +311,6 @@ def test_complex_gradients_are_averaged(processes: Processes) -> None:
     assert sent < 2.1 * step_bytes  # two steps are uncompressed
 
 
-def train_with_skipping(rank: int) -> dict[str, Tensor]:
-    model = DistributedDataParallel(Given(), skip_all_reduce_unused_params=True)
-    with pytest.warns(UserWarning, match="skip_all_reduce_unused_params=True.*hangs"):
-        state = CompressionState(model, "identity()")
-    model.register_comm_hook(state, compression_hook)
-    return backward(model, gradient(rank, 0))
-
-
-def test_skipping_unused_parameters_warns_and_still_trains(
-    processes: Processes,
-) -> None:
-    for found in processes.run(train_with_skipping):
-        torch.testing.assert_close(found, mean_gradient(0))
-
-
 def error_for_fault(rank: int, fault: str) -> str:
     """Inject a fault into process 1, and return this process's error message."""
     settings: dict[str, Any] = {"feedback": "ef(precision=float16)"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -10,11 +11,17 @@ from typing import Any
 
 from flwr.app import Message
 
+from fl_lowrank.legacy.masked import STAGE_RECORD
 from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY, Request
 
 from .record import Call, RunRecord, select_numbers
 
 _WEIGHTS = ("num_examples", "num-examples")
+#: The ConfigRecords of fl-lowrank and of Flower's legacy API that hold no metrics.
+_PROTOCOL_RECORD = re.compile(
+    rf"{REQUEST_KEY}.*|{STAGE_RECORD}|get(parameters|properties)res\..*"
+    r"|(fit|evaluate)res\.status"
+)
 
 
 class Recorder:
@@ -122,12 +129,12 @@ def read_reply(reply: Message, call: Call) -> None:
     source = "train" if call.kind.startswith("train") else "evaluate"
     metrics: dict[str, Any] = {}
     for name, config in reply.content.config_records.items():
-        if name in ("fitres.metrics", "evaluateres.metrics"):
-            metrics |= config
-        elif name in ("fitres.status", "evaluateres.status") and config["code"]:
+        if name in ("fitres.status", "evaluateres.status") and config["code"]:
             call.failure = str(config["message"]) or f"status {config['code']!r}"
         elif name == REQUEST_KEY and REFUSAL_KEY in config:
             call.failure = str(config[REFUSAL_KEY])
+        elif not _PROTOCOL_RECORD.fullmatch(name):
+            metrics |= config
     for record in reply.content.metric_records.values():
         metrics |= record
     for name in _WEIGHTS:

@@ -178,6 +178,10 @@ WORDS = [a + b for a in "abcdefghijk" for b in "abcdefghijk"]
         ("case", np.random.default_rng(0).permutation(300), "look like IDs"),
         ("case", [x for x in range(400) if x % 10], "such as '1', look like IDs"),
         *((x, range(7, 3000, 7), "IDs") for x in ("ID", "user_id", "CaseId", "index")),
+        *(
+            (name, range(7, 3000, 7), "IDs")
+            for name in ("EmployeeNumber", "orderNo", "VINNumber", "IdUser", "userID")
+        ),
         ("case", [f"C-{i}" for i in range(300)], "'C-0' is not a number.* 300 values"),
         ("case", WORDS[:101], "'aa' .* 101 values"),
         ("case", [*range(21), "negative"], "'negative' .* 21 values with digits"),
@@ -196,7 +200,7 @@ def test_a_column_is_left_out_with_a_warning(name, cells, reason):
 @pytest.mark.parametrize(
     ("name", "cells", "width"),
     [
-        ("paid", range(7, 3000, 7), 1),
+        *((x, range(7, 3000, 7), 1) for x in ("paid", "PAID", "NumberSold", "IdleMs")),
         ("site_id", range(299), 1),
         ("case", WORDS[:100], 100),
         ("case", [*range(20), "negative"], 21),

@@ -21,9 +21,10 @@ _MAX_WITH_DIGITS = 20
 #: IDs count as consecutive if this share of their steps is 1, as rows may be deleted.
 _MIN_CONSECUTIVE = 0.75
 _ID_NAME = re.compile(
-    r"(?i:^(#|unnamed.*)?$|(^|[\W_])id($|[\W_])|(^|[\W_])(index|no|nr|number)\.?$)"
-    r"|[a-z](ID|Id)$"
+    r"^(#|unnamed.*)?$|(^|[\W_])id($|[\W_])|(^|[\W_])(index|no|nr|number)\.?$", re.I
 )
+#: The start of a word inside a name, as in ``EmployeeNumber`` or ``VINNumber``.
+_CAMEL_CASE = re.compile(r"(?<=[^\W_A-Z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 
 @dataclass(frozen=True)
@@ -139,7 +140,8 @@ def _has_distinct_integers(numbers: Array) -> bool:
 def _has_ids(name: str, integers: Array) -> bool:
     """Return whether distinct integers are consecutive, or are named like IDs."""
     steps = np.diff(np.sort(integers[~np.isnan(integers)]))
-    return bool((steps == 1).mean() >= _MIN_CONSECUTIVE or _ID_NAME.search(name))
+    words = _CAMEL_CASE.sub("_", name)
+    return bool((steps == 1).mean() >= _MIN_CONSECUTIVE or _ID_NAME.search(words))
 
 
 def _read_categories(column: Column, odd_row: int) -> Categories | LeftOut:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from fl_lowrank.errors import log
 
 if TYPE_CHECKING:  # slow to import, and needed only at the end of a run
+    from matplotlib.artist import Artist
     from matplotlib.figure import Figure
     from matplotlib.font_manager import FontProperties
     from matplotlib.legend import Legend
@@ -23,6 +24,9 @@ _POINTS_PER_INCH = 72
 _LEGEND_SHARE = 0.93
 #: Lengths in a legend, in font sizes. The sample of a line shows a whole dash pattern.
 _HANDLE, _HANDLE_GAP, _COLUMN_GAP = 3.2, 0.6, 1.5
+#: Heights for which a figure's own size has room, in font sizes: a task of one line,
+#: and a legend of one row.
+_TASK_HEIGHT, _LEGEND_HEIGHT = 1.5, 2.2
 
 
 def make_literal(*texts: Text) -> None:
@@ -70,7 +74,9 @@ def write_task(figure: Figure, task: str) -> None:
     """Name the task above the panels, so that the figure can be read on its own."""
     if task:
         room = int(_CHARACTERS_PER_INCH * figure.get_figwidth())
-        make_literal(figure.suptitle(wrap_label(task, room), fontsize="medium"))
+        title = figure.suptitle(wrap_label(task, room), fontsize="medium")
+        make_literal(title)
+        _make_room(figure, title, _TASK_HEIGHT * float(title.get_fontsize()))
 
 
 def write_legend(
@@ -78,7 +84,8 @@ def write_legend(
 ) -> Legend:
     """Put the legend below the panels, in as many columns as the figure's width allows.
 
-    A name that is too wide for a single column is wrapped.
+    A name that is too wide for a single column is wrapped. The figure grows with each
+    further row.
     """
     from matplotlib.font_manager import FontProperties
 
@@ -102,7 +109,18 @@ def write_legend(
     for text, name in zip(legend.get_texts(), names, strict=True):
         text.set_text(name)
         make_literal(text)
+    _make_room(figure, legend, _LEGEND_HEIGHT * font.get_size_in_points())
     return legend
+
+
+def _make_room(figure: Figure, artist: Artist, reserved: float) -> None:
+    """Add what an artist needs beyond ``reserved`` points to the figure's height.
+
+    Otherwise the layout would take that space from the panels.
+    """
+    needed = artist.get_window_extent().height / figure.dpi
+    extra = max(0.0, needed - reserved / _POINTS_PER_INCH)
+    figure.set_figheight(figure.get_figheight() + extra)
 
 
 def _fit_label(label: str, font: FontProperties, room: float) -> str:

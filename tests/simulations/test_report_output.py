@@ -83,6 +83,17 @@ def test_a_pdf_with_users_text_embeds_truetype_fonts(tmp_path):
     assert b"/Type3" not in content
 
 
+def test_a_long_legend_and_task_do_not_shrink_the_panels(saved, tmp_path):
+    heights = []
+    for count in 1, 8:
+        curves = {f"{SPEC}, {i}": Curve([1], [1]) for i in range(count)}
+        panels = [Panel("x", "y", curves)] * 2
+        draw_panels(tmp_path / "a.png", panels, size=(4.2, 2.7), task=SPEC * count)
+        saved[-1].draw_without_rendering()
+        heights.append(saved[-1].axes[0].get_window_extent().height)
+    assert heights[1] == pytest.approx(heights[0], rel=0.1)
+
+
 def test_the_legend_shows_any_name(saved, tmp_path):
     draw_labels(tmp_path / "a.png", f"{NAME} ü数")
     (text,) = saved[0].legends[0].get_texts()

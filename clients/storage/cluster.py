@@ -23,7 +23,12 @@ from .file import FileHome
 
 #: Key in ``context.state`` of the client's folder and marker file, by run.
 _MARKERS_KEY = "fl-lowrank-markers"
-ADVICE = f"set {VARIABLE} to a folder that all machines of the Ray cluster share"
+
+
+def advise_shared_folder(home: FileHome | None = None) -> str:
+    """Return the advice to share a folder, with the setting that selects it."""
+    setting = VARIABLE if home is None else home._setting
+    return f"set {setting} to a folder that all machines of the Ray cluster share"
 
 
 def is_on_cluster() -> bool:
@@ -56,7 +61,8 @@ def check_shared(home: FileHome | None, context: Context, fid: bytes) -> None:
             msg = (
                 f"memory: expected the state of {client_key(context)} that another "
                 f"worker saved in {first_folder}, found {found} on this machine; "
-                f"{ADVICE}, or unset it to keep the state in Flower's Context"
+                f"{advise_shared_folder(home)}, or unset it to keep the state in "
+                "Flower's Context"
             )
             raise SettingError(msg)
     elif home is not None:

@@ -20,8 +20,8 @@ from fl_lowrank.parsing.values import is_none, parse_path
 
 from . import lazy_types
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind
-from .cluster import ADVICE, check_shared, is_on_cluster
-from .file import FileHome
+from .cluster import advise_shared_folder, check_shared, is_on_cluster
+from .file import FileHome, NodeFileHome
 from .simulation_folder import SCRATCH
 
 #: Simulated clients store their state in files for models above this size, because
@@ -80,21 +80,21 @@ def choose(
         Total size of the arrays to compress.
     """
     if home == "auto":
-        setting = str(context.node_config.get(NODE_KEY, ""))
-        folder = parse_path(setting) or parse_path(os.environ.get(VARIABLE))
-        if folder:
-            home = FileHome(folder)
+        if folder := parse_path(str(context.node_config.get(NODE_KEY, ""))):
+            home = NodeFileHome(folder, f"{NODE_KEY} in the node config")
+        elif folder := parse_path(os.environ.get(VARIABLE)):
+            home = NodeFileHome(folder)
     if is_on_cluster():
         return _choose_on_cluster(home, context, fid)
     if home != "auto":
         return home
     if is_deployed():
-        return FileHome()
+        return NodeFileHome()
     if model_bytes > LARGE_BYTES:
-        return FileHome(SCRATCH.folder(fid), durable=False)
+        return NodeFileHome(SCRATCH.folder(fid), durable=False)
     if ContextHome.has_room(context, fid):
         return ContextHome()
-    return FileHome(SCRATCH.folder(fid) / _name_of(context), durable=False)
+    return NodeFileHome(SCRATCH.folder(fid) / _name_of(context), durable=False)
 
 
 def _choose_on_cluster(
@@ -111,7 +111,7 @@ def _choose_on_cluster(
     if not ContextHome.has_room(context, fid):
         msg = (
             "memory: expected room for this run in Flower's Context, found the state "
-            f"of another run; {ADVICE}"
+            f"of another run; {advise_shared_folder()}"
         )
         raise SettingError(msg)
     return ContextHome()

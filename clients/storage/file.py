@@ -85,6 +85,9 @@ class FileHome(Home):
     >>> app = ClientApp(mods=[CompressionMod(memory=FileHome("~/fl-state"))])
     """
 
+    #: The setting that selects another folder, which errors and warnings name.
+    _setting = "the mod's argument memory"
+
     def __init__(
         self,
         folder: str | os.PathLike[str] = "",
@@ -97,8 +100,9 @@ class FileHome(Home):
         self.patience = patience
         if not self.folder.is_absolute():
             msg = (
-                f"memory: expected an absolute path, found {str(folder)!r}; give the "
-                "full path, since a client's working directory is not predictable"
+                f"memory: expected an absolute path, found {str(folder)!r}; set "
+                f"{self._setting} to the full path, since a client's working directory "
+                "is not predictable"
             )
             raise SettingError(msg)
 
@@ -115,7 +119,7 @@ class FileHome(Home):
         path = self.path(context, fid)
         with self._require_usable_folder(fid):
             locked_files.make_folder(path.parent, durable=self.durable)
-        slot = FileSlot(path, client_key(context), fid, self.durable)
+        slot = FileSlot(path, client_key(context), fid, self.durable, self._setting)
         with suppress(WireError, OSError):
             head, _ = slot.read(with_body=False)
             return head.client_state
@@ -128,7 +132,9 @@ class FileHome(Home):
         from .file_slot import FileSlot  # imports PyTorch
 
         path = self.path(context, request.run_id, part)
-        slot = FileSlot(path, client_key(context), request.run_id, self.durable)
+        slot = FileSlot(
+            path, client_key(context), request.run_id, self.durable, self._setting
+        )
         lock = locked_files.locked(path.parent / LOCK, self.patience, required=False)
         # `open` reports what is wrong with the folder or the file.
         with suppress(WireError, OSError), lock:
@@ -148,7 +154,7 @@ class FileHome(Home):
             lock = self._lock(path.parent)
         try:
             slot: FileSlot | ReferenceSlot
-            slot = FileSlot(path, client_key(context), fid, self.durable)
+            slot = FileSlot(path, client_key(context), fid, self.durable, self._setting)
             if part == "reference":
                 slot = ReferenceSlot(
                     slot, fid, durable=self.durable, patience=self.patience
@@ -170,7 +176,7 @@ class FileHome(Home):
         """Reject an unusable folder, unless this run already has files there."""
         files = f"*{FOLDER}/{fid.hex()}*{MEMORY}"
         return locked_files.require_usable_folder(
-            self.folder, lambda: any(self.folder.glob(files))
+            self.folder, self._setting, lambda: any(self.folder.glob(files))
         )
 
     def _lock(self, folder: Path) -> int:
@@ -179,6 +185,23 @@ class FileHome(Home):
             # Another process's cleanup may remove the folder before it is locked.
             with suppress(FileNotFoundError):
                 return locked_files.acquire(folder / LOCK, self.patience)
+
+
+class NodeFileHome(FileHome):
+    """A `FileHome` whose folder the node selects, because the app has named none.
+
+    ``setting`` is the node's setting that selects another folder.
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str] = "",
+        setting: str = VARIABLE,
+        *,
+        durable: bool = True,
+    ) -> None:
+        self._setting = setting
+        super().__init__(folder, durable=durable)
 
 
 def _default_folder() -> Path:

@@ -27,12 +27,12 @@ from fl_lowrank.wire.payloads import TensorLayout
 from fl_lowrank.wire.requests import Request
 
 from . import locked_files, state_format
-from .base import VARIABLE, Slot
+from .base import Slot
 from .cleanup import BEFORE, STATE
 
 _SAVE_FAILED = (
     "CompressionMod: cannot save %s; training continues without saving the state of "
-    "%s. Make room, or name another folder in %s"
+    "%s. Make room, or set %s to another folder"
 )
 #: Folders and runs for which this process has already logged a failed save.
 _logged_failures: set[tuple[Path, bytes]] = set()
@@ -113,11 +113,16 @@ class FileSlot(Slot):
     The ``.state`` file holds a newer protocol state. The ``.before`` file is a hard
     link to the previous state file. It provides the tensors to roll back to if an
     update is lost, so that these tensors need not be written twice.
+
+    If a file cannot be saved, a warning names ``setting``, which selects the folder.
     """
 
-    def __init__(self, path: Path, owner: str, fid: bytes, durable: bool) -> None:
+    def __init__(
+        self, path: Path, owner: str, fid: bytes, durable: bool, setting: str
+    ) -> None:
         self.memory = None
         self.path = path
+        self.setting = setting
         self._owner = owner
         self._fid = fid
         self._durable = durable
@@ -169,7 +174,9 @@ class FileSlot(Slot):
             client_state = bodies[key]
         if head.earlier:
             # With this slot, a reference cycle would keep the state in RAM.
-            reader = FileSlot(self.path, self._owner, self._fid, self._durable)
+            reader = FileSlot(
+                self.path, self._owner, self._fid, self._durable, self.setting
+            )
             read = partial(reader._read_previous, head.earlier)
             client_state = replace(
                 client_state, before=_PreviousTensors(head.names, read)
@@ -230,7 +237,7 @@ class FileSlot(Slot):
                 refusal = (
                     f"{path} of {parts.num_bytes} bytes ({error.strerror or error})"
                 )
-                log(WARNING, _SAVE_FAILED, refusal, self._owner, VARIABLE)
+                log(WARNING, _SAVE_FAILED, refusal, self._owner, self.setting)
             return
         if is_new:
             with suppress(OSError):  # a leftover is ignored, since its id differs

@@ -21,20 +21,21 @@ from fl_lowrank.errors import ProtocolError, SettingError, WireError
 from fl_lowrank.runtime.files import is_out_of_space
 from fl_lowrank.runtime.system import open_no_follow, sync_folder
 
-from .base import VARIABLE
-
 _POLL_SECONDS = 0.02
 #: How often in a row a lock file may be found deleted. A broken mount stays stale.
 _MAX_REOPENINGS = 100
 
 
 @contextmanager
-def require_usable_folder(folder: Path, is_used: Callable[[], bool]) -> Iterator[None]:
+def require_usable_folder(
+    folder: Path, setting: str, is_used: Callable[[], bool]
+) -> Iterator[None]:
     """Turn an `OSError` from creating files in a folder into a `SettingError`.
 
     The operator of a node should learn of an unusable folder before local training
     starts. The error is ignored if the run already has files there (``is_used``), or if
     the disk is full: state that cannot be saved is lost, and the protocol detects that.
+    ``setting`` names the setting that selects another folder.
     """
     try:
         yield
@@ -43,7 +44,7 @@ def require_usable_folder(folder: Path, is_used: Callable[[], bool]) -> Iterator
             return
         msg = (
             f"memory: expected a folder for files and locks in {folder}, found: "
-            f"{error}; make the folder writable, or set {VARIABLE} to another folder"
+            f"{error}; make the folder writable, or set {setting} to another folder"
         )
         raise SettingError(msg) from error
 

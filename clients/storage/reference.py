@@ -98,7 +98,7 @@ class ReferenceSlot(Slot):
         return self._own.path.with_name(name)
 
     def _model_slot(self, path: Path) -> FileSlot:
-        return FileSlot(path, "", self._fid, self._durable)
+        return FileSlot(path, "", self._fid, self._durable, self._own.setting)
 
 
 def _shared_part(client_state: ClientState) -> ClientState:

@@ -18,6 +18,7 @@ from fl_lowrank.runtime.simulated_state import call_before_removal, locate_folde
 from fl_lowrank.runtime.system import is_private
 
 from . import locked_files
+from .base import VARIABLE
 from .cleanup import LOCK, age
 
 #: Prefix of the marker files. Earlier releases share one marker with exactly this name.
@@ -66,7 +67,7 @@ class Scratch:
         if not self._touch_marker(folder):
             root = folder.parent
             with locked_files.require_usable_folder(
-                root, lambda: os.path.isdir(folder)
+                root, VARIABLE, lambda: os.path.isdir(folder)
             ):
                 _make_private(root)
                 for held, (marker, _) in self._held.copy().items():

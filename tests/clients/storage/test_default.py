@@ -116,6 +116,36 @@ def test_node_config_and_environment_override_the_default(
         choose("auto", with_config(fl_lowrank_memory_dir="here"), FID, 8)
 
 
+@pytest.mark.parametrize("fault", ["unusable", "relative", "unsaved"])
+@pytest.mark.parametrize(
+    "setting", ["FL_LOWRANK_MEMORY_DIR", "fl-lowrank-memory-dir", "argument memory"]
+)
+def test_advice_names_the_setting_that_takes_precedence(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    tmp_path: Path,
+    setting: str,
+    fault: str,
+) -> None:
+    (tmp_path / "unusable").write_text("")
+    folder = fault if fault == "relative" else str(tmp_path / fault)
+    monkeypatch.setenv(default.VARIABLE, folder)
+    is_variable = setting == default.VARIABLE
+    here = context() if is_variable else with_config(fl_lowrank_memory_dir=folder)
+    argument = folder if setting == "argument memory" else None
+    try:
+        home = choose(default.home_of(argument), here, FID, 8)
+        assert isinstance(home, FileHome)
+        with home.open(here, FID) as slot:
+            home.path(here, FID).mkdir()  # which a file cannot replace
+            slot.save(FULL)
+        advice = caplog.text
+    except SettingError as error:
+        advice = str(error)
+    assert setting in advice
+    assert (default.VARIABLE in advice) == is_variable
+
+
 def test_missing_home_folder_raises_a_setting_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

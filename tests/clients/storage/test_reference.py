@@ -92,7 +92,7 @@ def test_references_of_earlier_releases_can_be_loaded(home: FileHome) -> None:
     """They store the model in the client's own file."""
     path = home.path(context(1), FID, "reference")
     path.parent.mkdir(parents=True)
-    FileSlot(path, "partition-1", FID, durable=False).save(model(1))
+    FileSlot(path, "partition-1", FID, durable=False, setting="").save(model(1))
     found = load_reference(home, 1)
     assert found is not None
     assert torch.equal(found.tensors["w"], model(1).tensors["w"])

@@ -37,12 +37,13 @@ PACKAGES: dict[str, set[str]] = {
         "cloudpickle",
         "matplotlib",
         "psutil",
+        "rich",
     },
     "simulations": {
         *("fl_lowrank", "flwr"),
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),
         *("scipy", "matplotlib", "networkx", "rich", "psutil", "PIL"),
-        *("joblib", "pandas", "ray"),
+        *("joblib", "pandas", "ray", "charset_normalizer", "pooch"),
     },
 }
 
@@ -58,6 +59,7 @@ SIBLINGS = {
 FOLDERS = {
     "fl_lowrank/flower/": {"flwr"},
     "fl_lowrank/legacy/": {"flwr"},
+    "fl_lowrank/tools/report/": {"rich"},
     "fl_lowrank/tools/testing/": {"flwr", "pytest"},
 }
 

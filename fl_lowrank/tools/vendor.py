@@ -27,7 +27,7 @@ from ..runtime.system import escape_unencodable_output
 PACKAGE = Path(__file__).parents[1]
 #: Packages to install in addition to Flower and PyTorch. PyTorch depends on filelock,
 #: but accepts older versions.
-REQUIREMENTS = ("filelock>=3.30", "zstandard")
+REQUIREMENTS = ("filelock>=3.30", "zlib-ng", "zstandard")
 #: Marks a folder as a vendored copy. It is Markdown because Flower bundles only known
 #: file types.
 NOTE = "VENDORED.md"
@@ -70,7 +70,7 @@ def vendor(app: Path) -> Path:
         (copy / "runtime" / "version.py").write_text(version, "utf-8", newline="\n")
         text = _NOTE_TEMPLATE.format(
             version=__version__,
-            requirements=" and ".join(REQUIREMENTS),
+            requirements=", ".join(REQUIREMENTS),
             digest=_hash_folder(copy),
         )
         (copy / NOTE).write_text(text, "utf-8", newline="\n")
@@ -191,7 +191,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     print(
         f"fl-lowrank {__version__} is in {target}. Machines that run the app need "
-        f"{' and '.join(REQUIREMENTS)} in addition to Flower and PyTorch; the "
+        f"{', '.join(REQUIREMENTS)} in addition to Flower and PyTorch; the "
         "optional package constriction makes entropy coding faster."
     )
     return 0

@@ -7,21 +7,16 @@ three. The CRC detects corruption but not tampering.
 from __future__ import annotations
 
 import functools
-import zlib
-from contextlib import suppress
 from io import BufferedIOBase
 from typing import TypeAlias
 
 import torch
+from zlib_ng import zlib_ng
 
 from ..codecs.numbers import read_varint, write_varint
 from ..errors import InputError, VersionError, WireError
 
-crc32 = zlib.crc32
-with suppress(ImportError):  # an image for a vendored app may lack the package
-    from zlib_ng import zlib_ng
-
-    crc32 = zlib_ng.crc32  # four times as fast
+crc32 = zlib_ng.crc32  # four times as fast as that of zlib
 
 #: Magic bytes and version of payloads; requests and replies have their own.
 MAGIC, VERSION = b"FL", 1

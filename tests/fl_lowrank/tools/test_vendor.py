@@ -71,14 +71,14 @@ def test_requirements_match_the_package_dependencies() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     declared = {r.name: r for r in map(Requirement, project["dependencies"])}
     needed = {r.name: r for r in map(Requirement, vendor.REQUIREMENTS)}
-    # Flower depends on numpy, and constriction and zlib-ng are optional. Only
+    # Flower depends on numpy and rich, and constriction is optional. Only
     # `fl-lowrank compare` needs cloudpickle and psutil.
     assert declared.keys() == {
         "flwr",
         "torch",
         "numpy",
         "constriction",
-        "zlib-ng",
+        "rich",
         "cloudpickle",
         "psutil",
         *needed,

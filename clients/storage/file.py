@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
+from filelock import BaseFileLock
 from flwr.app import Context
 
 from fl_lowrank.errors import SettingError, WireError
@@ -179,7 +180,7 @@ class FileHome(Home):
             self.folder, self._setting, lambda: any(self.folder.glob(files))
         )
 
-    def _lock(self, folder: Path) -> int:
+    def _lock(self, folder: Path) -> BaseFileLock:
         while True:
             locked_files.make_folder(folder, durable=self.durable)
             # Another process's cleanup may remove the folder before it is locked.

@@ -11,11 +11,12 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from io import BufferedReader
 from pathlib import Path
 
-from filelock import lock_descriptor, unlock_descriptor
+from filelock import BaseFileLock, FileLock, Timeout
 
 from fl_lowrank.errors import ProtocolError, SettingError, WireError
 from fl_lowrank.runtime.files import is_out_of_space
@@ -23,7 +24,9 @@ from fl_lowrank.runtime.system import open_no_follow, sync_folder
 
 _POLL_SECONDS = 0.02
 #: How often in a row a lock file may be found deleted. A broken mount stays stale.
-_MAX_REOPENINGS = 100
+_MAX_OPENINGS = 100
+#: The default mode of `FileLock`, which leaves the permissions to the system.
+_MODE_OF_UMASK = -1
 
 
 @contextmanager
@@ -91,26 +94,33 @@ def open_regular_file(path: Path) -> BufferedReader:
 
 @contextmanager
 def locked(
-    path: Path, patience: float, *, required: bool = True, remove: bool = False
+    path: Path,
+    patience: float,
+    *,
+    required: bool = True,
+    remove: bool = False,
+    private: bool = True,
 ) -> Iterator[bool]:
     """Hold the lock of `acquire` within a block; yield False if locks do not work.
 
     With ``remove``, the lock file is deleted afterwards unless that is impossible.
     """
-    fd, is_locked = _wait_for_lock(path, patience, required=required)
+    lock = acquire(path, patience, required=required, private=private)
     try:
-        yield is_locked
+        yield lock.is_locked
     finally:
         # POSIX must delete the file before unlocking it, or a new holder would lose its
         # file. Windows can delete it only afterwards, and only if it is not open.
         is_left = remove and not _try_unlink(path)
-        release(fd)
+        release(lock)
         if is_left:
             _try_unlink(path)
 
 
-def acquire(path: Path, patience: float, *, required: bool = False) -> int:
-    """Lock a file exclusively, creating it if necessary, and return its descriptor.
+def acquire(
+    path: Path, patience: float, *, required: bool = False, private: bool = True
+) -> BaseFileLock:
+    """Lock a file exclusively, creating it if necessary, and return the lock.
 
     The operating system releases the lock when its holder dies. Some network drives do
     not support locks. There the file stays unlocked, unless the lock is ``required``:
@@ -123,67 +133,59 @@ def acquire(path: Path, patience: float, *, required: bool = False) -> int:
     OSError
         If the file cannot be opened, or a ``required`` lock is not supported.
     """
-    fd, _ = _wait_for_lock(path, patience, required=required)
-    return fd
+    path.parent.stat()  # `FileLock` would create a missing folder, open to other users
+    lock = FileLock(
+        path,
+        mode=0o600 if private else _MODE_OF_UMASK,
+        thread_local=False,
+        poll_interval=_POLL_SECONDS,
+        close_error_policy="suppress",  # nothing was written
+        fallback_to_soft=False,  # a soft lock would outlive a holder on another host
+        preserve_lock_file=True,  # the file also marks its folder as ours
+        on_acquired=partial(_check_not_renamed, path),
+    )
+    try:
+        _acquire_despite_stale_handles(lock, patience)
+    except Timeout:
+        msg = (
+            f"memory: another process has held {path} for {patience:g} s; "
+            "check whether another request to this client is still running"
+        )
+        raise ProtocolError(msg) from None
+    except OSError as error:
+        # An error of opening names the file, and an error of locking does not.
+        if required or error.errno == errno.ESTALE or error.filename is not None:
+            raise
+    return lock
 
 
-def release(fd: int) -> None:
-    """Release a lock, even if a child process has inherited the descriptor."""
-    with suppress(OSError):  # the file system may not support locks
-        unlock_descriptor(fd)
-    _close(fd)
+def release(lock: BaseFileLock) -> None:
+    """Release a lock, even if NFS reports that its file was deleted."""
+    with suppress(OSError):
+        lock.release()
 
 
-def _wait_for_lock(path: Path, patience: float, *, required: bool) -> tuple[int, bool]:
-    """Return the descriptor of a lock file, and whether the file could be locked."""
+def _acquire_despite_stale_handles(lock: BaseFileLock, patience: float) -> None:
+    """Try again as long as NFS reports that a holder has just deleted the file."""
     deadline = time.monotonic() + patience
-    while (opened := _lock_current_file(path, required=required)) is None:
-        if time.monotonic() >= deadline:
-            msg = (
-                f"memory: another process has held {path} for {patience:g} s; "
-                "check whether another request to this client is still running"
-            )
-            raise ProtocolError(msg)
-        time.sleep(_POLL_SECONDS)
-    return opened
-
-
-def _lock_current_file(path: Path, *, required: bool) -> tuple[int, bool] | None:
-    """Call `_try_lock` again as long as a holder has just deleted the file."""
-    for _ in range(_MAX_REOPENINGS):
+    for num_left in reversed(range(_MAX_OPENINGS)):
         try:
-            return _try_lock(path, required=required)
+            lock.acquire(timeout=max(deadline - time.monotonic(), 0.0))
+            return
         except OSError as error:
-            if error.errno != errno.ESTALE:
+            if error.errno != errno.ESTALE or not num_left:
                 raise
-    return _try_lock(path, required=required)
 
 
-def _try_lock(path: Path, *, required: bool) -> tuple[int, bool] | None:
-    """Open and lock a file like `_wait_for_lock`; return None if the lock is held.
+def _check_not_renamed(path: Path, fd: int) -> None:
+    """Raise ``ESTALE`` for a file that a holder on the same NFS client has deleted.
 
-    A file that was deleted in the meantime raises ``ESTALE``, as NFS does by itself.
+    NFS only renames a file that is still open on that host, which `FileLock` misses.
     """
-    with ExitStack() as stack:
-        fd = open_no_follow(path, os.O_RDWR | os.O_CREAT)
-        stack.callback(_close, fd)
-        try:
-            if not lock_descriptor(fd, blocking=False):
-                return None
-            is_locked = True
-        except OSError as error:
-            if required or error.errno == errno.ESTALE:
-                raise
-            is_locked = False
-        if not _is_same_file(fd, path):
-            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(path))
-        stack.pop_all()
-        return fd, is_locked
-
-
-def _close(fd: int) -> None:
-    with suppress(OSError):  # NFS can report a deleted file here; nothing was written
-        os.close(fd)
+    with suppress(FileNotFoundError):
+        if os.path.samestat(os.fstat(fd), path.stat()):
+            return
+    raise OSError(errno.ESTALE, os.strerror(errno.ESTALE), str(path))
 
 
 def _try_unlink(path: Path) -> bool:
@@ -191,10 +193,3 @@ def _try_unlink(path: Path) -> bool:
         path.unlink(missing_ok=True)
         return True
     return False
-
-
-def _is_same_file(fd: int, path: Path) -> bool:
-    try:
-        return os.path.samestat(os.fstat(fd), path.stat())
-    except FileNotFoundError:
-        return False

@@ -13,6 +13,8 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+from filelock import BaseFileLock
+
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.runtime.simulated_state import call_before_removal, locate_folder
 from fl_lowrank.runtime.system import is_private
@@ -54,8 +56,8 @@ class Scratch:
 
     def __init__(self, root: Path | None = None) -> None:
         self._root = root
-        #: Path and descriptor of this process's marker in each folder.
-        self._held: dict[Path, tuple[Path, int]] = {}
+        #: Path and lock of this process's marker in each folder.
+        self._held: dict[Path, tuple[Path, BaseFileLock]] = {}
         self._pid = os.getpid()
         atexit.register(self.close)
 
@@ -130,8 +132,8 @@ def _make_private(root: Path) -> None:
         raise SettingError(msg)
 
 
-def _claim(folder: Path) -> tuple[Path, int]:
-    """Create a folder and lock its first free marker; return path and descriptor."""
+def _claim(folder: Path) -> tuple[Path, BaseFileLock]:
+    """Create a folder and lock its first free marker; return path and lock."""
     lock, numbers = folder.with_name(LOCK), count()
     with locked_files.locked(lock, _LOCK_TIMEOUT_SECONDS, required=False, remove=True):
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -154,9 +154,8 @@ def claim_runs(root: Path, runs: Claims) -> Iterator[Callable[[Path], None]]:
 def _lock(
     path: Path, patience: float = 0.0, *, required: bool = False
 ) -> AbstractContextManager[bool]:
-    with suppress(OSError):  # the file exists, or `locked` reports what is wrong
-        path.touch(exist_ok=False)  # `locked` would hide the file from the user's group
-    return locked(path, patience, required=required, remove=True)
+    # Other members of the user's group may share the folder.
+    return locked(path, patience, required=required, remove=True, private=False)
 
 
 def _build_conflict_error(folder: Path, advice: str) -> SimulationError:

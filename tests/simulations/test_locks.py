@@ -19,55 +19,70 @@ from simulations.storage.locks import (
     lock_writing,
 )
 from simulations.storage.results import RunFolder
+from tests.support.locks import break_locks, build_error, call_before_locking
 from tests.support.platforms import posix_only
 
 pytestmark = posix_only("an open file cannot be deleted on Windows")
-LOCK = locked_files.lock_descriptor
-
-
-def build_error(code):
-    return OSError(code, os.strerror(code))
-
-
-def break_locks(patch, code, paths=None):
-    """Let the locking of some files, or of all, raise an error."""
-    inodes = None if paths is None else {path.stat().st_ino for path in paths}
-
-    def lock(fd, *, blocking):
-        if inodes is None or os.fstat(fd).st_ino in inodes:
-            raise build_error(code)
-        return LOCK(fd, blocking=blocking)
-
-    patch.setattr(locked_files, "lock_descriptor", lock)
 
 
 @pytest.mark.parametrize("required", [False, True])
-@pytest.mark.parametrize("stale_call", ["flock", "fstat", None])
+@pytest.mark.parametrize("sign", ["stale flock", "stale fstat", "renamed", "none"])
 def test_a_lock_file_that_its_holder_deletes_is_opened_again(
-    stale_call, required, tmp_path, monkeypatch
+    sign, required, tmp_path, monkeypatch
 ):
     path, fstat = tmp_path / "lock", os.fstat
     to_delete = [path] * 3
 
-    def lock(fd, *, blocking):
-        if to_delete:
+    def delete(_):
+        if to_delete and sign == "renamed":
+            to_delete.pop().rename(tmp_path / ".nfs0001")
+        elif to_delete:
             to_delete.pop().unlink()
-            if stale_call == "flock":
+            if sign == "stale flock":
                 raise build_error(errno.ESTALE)
-        return LOCK(fd, blocking=blocking)
 
     def stat(fd):
-        if stale_call == "fstat" and not fstat(fd).st_nlink:
+        if sign == "stale fstat" and not fstat(fd).st_nlink:
             raise build_error(errno.ESTALE)
         return fstat(fd)
 
+    patience = 60.0 if sign == "none" else 0.0  # `FileLock` waits for its next poll
     with monkeypatch.context() as patch:
-        patch.setattr(locked_files, "lock_descriptor", lock)
+        call_before_locking(patch, delete)
         patch.setattr(os, "fstat", stat)
-        with locked_files.locked(path, 0.0, required=required) as is_locked:
+        with locked_files.locked(path, patience, required=required) as is_locked:
             assert is_locked
             with pytest.raises(ProtocolError):
                 locked_files.acquire(path, 0.0)
+
+
+@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, 524])
+def test_a_drive_without_locks_stops_only_a_required_lock(code, tmp_path, monkeypatch):
+    break_locks(monkeypatch, code)
+    with locked_files.locked(tmp_path / "lock", 0.0, required=False) as is_locked:
+        assert not is_locked
+        assert (tmp_path / "lock").exists()
+    with pytest.raises(OSError, match=f"Errno {code}"):
+        locked_files.acquire(tmp_path / "lock", 0.0, required=True)
+
+
+def test_a_lock_creates_no_folder_and_follows_no_link(tmp_path):
+    with pytest.raises(FileNotFoundError):
+        locked_files.acquire(tmp_path / "missing" / "lock", 0.0)
+    (tmp_path / "link").symlink_to("target")
+    with pytest.raises(OSError, match=os.strerror(errno.ELOOP)):
+        locked_files.acquire(tmp_path / "link", 0.0)
+    assert os.listdir(tmp_path) == ["link"]
+
+
+def test_only_the_locks_of_result_folders_are_open_to_the_group(tmp_path):
+    umask = os.umask(0o002)
+    try:
+        with lock_planning(tmp_path), locked_files.locked(tmp_path / "lock", 0.0):
+            modes = {x.name: x.stat().st_mode & 0o777 for x in tmp_path.iterdir()}
+    finally:
+        os.umask(umask)
+    assert modes == {".lock-planning": 0o664, "lock": 0o600}
 
 
 def test_a_folder_that_stays_stale_is_reported(tmp_path, monkeypatch):

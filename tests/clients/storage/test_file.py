@@ -33,6 +33,7 @@ from tests.support.client_states import (
     context,
     numbers,
 )
+from tests.support.locks import break_locks
 from tests.support.platforms import posix_only
 
 NEWER = replace(
@@ -367,11 +368,7 @@ def test_state_is_saved_on_file_systems_without_locks(
     home: FileHome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some network drives do not support locks."""
-
-    def fail(fd: int, *, blocking: bool) -> None:
-        raise OSError(errno.ENOLCK, "No locks available")
-
-    monkeypatch.setattr(locked_files, "lock_descriptor", fail)
+    break_locks(monkeypatch, errno.ENOLCK)
     save_state(home, FULL)
     save_state(home, NEWER)
     assert_same(load_state(home), NEWER)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import multiprocessing
 import os
 import shutil
 import time
@@ -12,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from fl_lowrank.clients.storage import locked_files, simulation_folder
+from fl_lowrank.clients.storage import simulation_folder
 from fl_lowrank.clients.storage.simulation_folder import Scratch
 from fl_lowrank.errors import SettingError
 from tests.support import processes
+from tests.support.locks import break_locks
 from tests.support.platforms import posix_only
 
 
@@ -111,22 +113,27 @@ def test_folders_that_the_server_has_removed_are_released(root: Path) -> None:
     mine.close()
 
 
+@posix_only("Windows has no fork")
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_forked_child_neither_removes_nor_trusts_its_parents_locks(
-    root: Path, monkeypatch: pytest.MonkeyPatch
+    root: Path,
 ) -> None:
     mine = Scratch(root)
     folder = use(mine.folder(run_id(1)))
-    held = dict(mine._held)
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "getpid", lambda: -1)
+
+    def use_in_child() -> None:
         mine.close()
-        assert (folder / "below").exists()
         assert mine.folder(run_id(1)) == folder
-        assert mine._held[folder] != held[folder]
-    mine._pid = os.getpid()
+        assert mine._held[folder][0].name == "in-use-1"
+        mine.close()
+
+    child = multiprocessing.get_context("fork").Process(target=use_in_child)
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+    assert (folder / "below").exists()  # the parent still has it
     mine.close()
-    assert folder.exists()  # the parent still has it
-    os.close(held[folder][1])
+    assert not folder.exists()
 
 
 @posix_only("Windows has no mode bits")
@@ -167,11 +174,7 @@ def test_without_locks_folders_are_used_and_not_removed(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without locks, as on some network drives, other users cannot be detected."""
-
-    def refuse(fd: int, *, blocking: bool) -> None:
-        raise OSError(errno.ENOLCK, "No locks available")
-
-    monkeypatch.setattr(locked_files, "lock_descriptor", refuse)
+    break_locks(monkeypatch, errno.ENOLCK)
     first, second = Scratch(root), Scratch(root)
     folder = use(first.folder(run_id(1)))
     assert second.folder(run_id(1)) == folder

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from fl_lowrank.clients.storage import locked_files
 from fl_lowrank.compressors.registry import CLASSES
 from simulations.main import main as run_subcommand
 from simulations.report.summary import read_summaries
@@ -27,6 +26,7 @@ from simulations.storage.results import (
     read_names,
 )
 from tests.support import simulation_runs
+from tests.support.locks import break_locks
 from tests.support.result_folders import (
     MODEL,
     OWN_ROWS,
@@ -335,10 +335,7 @@ def test_the_locks_of_a_killed_command_are_no_contents(commands):
 
 
 def test_a_file_system_without_locks_works(commands, monkeypatch):
-    def refuse(*_, **__):
-        raise OSError(errno.ENOLCK, "No locks available")
-
-    monkeypatch.setattr(locked_files, "lock_descriptor", refuse)
+    break_locks(monkeypatch, errno.ENOLCK)
     commands.start(ROWS)
     assert count_rounds() == {"sign()": 2, "f16()": 2}
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
 import time
 
-_STATUS_WIDTH = 30
+from rich import progress
+from rich.console import Console
 
 
 def show(text: str) -> None:
@@ -30,26 +30,45 @@ def show_time_left(num_runs: int, seconds_per_run: float) -> None:
 
 
 class Progress:
-    """One line of progress, which terminals and notebooks update."""
+    """Context manager for one line of progress, which a terminal updates.
+
+    A log or a notebook gets one line at the start, and one at the end.
+    """
 
     def __init__(self, title: str) -> None:
         self._title = title
-        self._is_live = sys.stderr.isatty() or "ipykernel" in sys.modules
         self._begin = time.monotonic()
-        show(title)
+        # In a notebook, rich would ask for the package ipywidgets.
+        self._console = Console(stderr=True, force_jupyter=False)
+        self._bar = progress.Progress(
+            progress.TimeElapsedColumn(),
+            progress.TextColumn("{task.description}", markup=False),
+            console=self._console,
+            refresh_per_second=2,
+            transient=True,
+            redirect_stdout=False,
+            disable=not self._console.is_interactive,
+        )
+        self._task = self._bar.add_task(title, total=None)
+
+    def __enter__(self) -> Progress:
+        if self._bar.disable:
+            show(f"{self._title}started\n")
+        self._bar.start()
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._bar.stop()
 
     def show_status(self, status: str) -> None:
         """Replace the end of the line."""
-        if self._is_live:
-            line = f"\r{self._title}{status:{_STATUS_WIDTH}}"
-            show(line[: shutil.get_terminal_size().columns])
+        self._bar.update(self._task, description=f"{self._title}{status}")
 
     def show_notice(self, text: str) -> None:
-        """Show a text below the line, and begin the line again."""
-        show(f"\n{text.rstrip()}\n{self._title}")
+        """Show a text above the line."""
+        self._console.out(text.rstrip(), highlight=False)
 
     def finish(self, *, has_failed: bool) -> None:
-        """End the line with the outcome."""
-        self.show_status("")
+        """Show the outcome, which stays when the line is erased."""
         outcome = "failed" if has_failed else f"{time.monotonic() - self._begin:.0f} s"
-        show(f"\r{self._title}{outcome}\n" if self._is_live else f"{outcome}\n")
+        self.show_notice(f"{self._title}{outcome}")

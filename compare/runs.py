@@ -240,9 +240,10 @@ def _run_all(
         number = next(numbers)
         title = f"Run {number} of {count_runs()}, {name}, seed {job.seed}: "
         stem = re.sub(r"\W+", "-", f"{number} {name:.40} seed {job.seed}")
-        progress = Progress(title)
+        log = logs and logs / f"{stem}.log"
         try:
-            record = run_job(job, workspace, progress, logs and logs / f"{stem}.log")
+            with Progress(title) as progress:
+                record = run_job(job, workspace, progress, log)
         finally:
             changed = {*comparison.changed_files, *workspace.list_changes(logs)}
             comparison.changed_files = sorted(changed)

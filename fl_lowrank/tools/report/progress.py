@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
-import threading
 from collections.abc import Iterator, Sequence
 
-_PERIOD = 1.0  # seconds
+from rich import progress
+from rich.console import Console
 
 
 class Progress:
-    """Context manager that reports the current task on stderr, once per second.
+    """Context manager that shows the current task on stderr, if that is a terminal.
 
-    Nothing is printed during the first second. On a terminal, a single line is updated
-    in place and erased at the end.
+    A single line is updated in place, and erased at the end.
 
     Parameters
     ----------
@@ -23,36 +20,28 @@ class Progress:
     """
 
     def __init__(self, doing: str) -> None:
-        self._doing = doing
-        self._last_shown = ""
-        self._done = threading.Event()
-        self._thread = threading.Thread(target=self._report, daemon=True)
+        console = Console(stderr=True, force_jupyter=False)
+        self._bar = progress.Progress(
+            progress.TimeElapsedColumn(),
+            progress.TextColumn("{task.description}", markup=False),
+            console=console,
+            refresh_per_second=1,  # drawing takes time from the measurements
+            transient=True,
+            redirect_stdout=False,
+            disable=not console.is_interactive,
+        )
+        self._task = self._bar.add_task(doing, total=None)
 
     def __enter__(self) -> Progress:
-        self._thread.start()
+        self._bar.start()
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._done.set()
-        self._thread.join()
-        if self._last_shown and sys.stderr.isatty():
-            sys.stderr.write("\r\x1b[K")
+        self._bar.stop()
 
     def over(self, texts: Sequence[str]) -> Iterator[str]:
         """Yield the spec strings one by one, showing each with its position."""
         for number, text in enumerate(texts, 1):
-            self._doing = f"{number} of {len(texts)}: {text}"
+            doing = f"{number} of {len(texts)}: {text}"
+            self._bar.update(self._task, description=doing, refresh=True)
             yield text
-
-    def _report(self) -> None:
-        while not self._done.wait(_PERIOD):
-            doing = self._doing
-            if doing == self._last_shown:
-                continue
-            if sys.stderr.isatty():
-                width = shutil.get_terminal_size().columns - 1
-                sys.stderr.write(f"\r\x1b[K{doing[:width]}")
-            else:
-                sys.stderr.write(f"{doing}\n")
-            sys.stderr.flush()
-            self._last_shown = doing

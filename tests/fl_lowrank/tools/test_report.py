@@ -693,19 +693,18 @@ def test_rows_appear_as_they_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("terminal", [False, True])
-def test_slow_measurements_show_progress(
+def test_measurements_show_progress_on_a_terminal(
     terminal: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     output = io.StringIO()
     output.isatty = lambda: terminal
     monkeypatch.setattr(sys, "stderr", output)
-    monkeypatch.setattr(progress, "_PERIOD", 0.001)
+    monkeypatch.setattr(os, "environ", {"TERM": "xterm"})
     with progress.Progress("encoding") as work:
-        for text in work.over(["f16()", "sign()"]):
-            while text not in output.getvalue():
-                time.sleep(0.001)
-    assert "1 of 2: f16()" in output.getvalue()
-    assert output.getvalue().endswith("\x1b[K" if terminal else "2 of 2: sign()\n")
+        for text in work.over(["f16()", "[bold]"]):
+            assert (text in output.getvalue()) == terminal
+    assert ("1 of 2: f16()" in output.getvalue()) == terminal
+    assert output.getvalue().endswith("\x1b[2K") == terminal
 
 
 def test_bandwidth_report_says_whether_compression_saves_time(

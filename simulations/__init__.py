@@ -33,6 +33,7 @@ if "ipykernel" not in sys.modules:
 PACKAGES = (
     *("datasets", "flwr_datasets", "joblib", "matplotlib", "networkx", "PIL"),
     *("pandas", "psutil", "rich", "sklearn", "torchvision"),
+    *("charset_normalizer", "pooch"),
 )
 
 

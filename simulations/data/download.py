@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
-import sys
-import uuid
+import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
+from urllib.parse import urljoin, urlsplit
+
+from fl_lowrank.runtime.files import temporary_folder
 
 from ..errors import SimulationError
-from .transfer import describe_failure, fetch_file
+
+#: How long a server may send nothing. A slow download may take any time.
+_TIMEOUT_SECONDS = 30.0
+_NUM_RETRIES = 3
+_CHUNK_BYTES = 2**16
+_MAX_REASON_LENGTH = 300
 
 
 def cache_folder() -> Path:
@@ -44,45 +51,71 @@ def download_file(file: RemoteFile, folder: Path) -> None:
 
     If all mirrors fail, `SimulationError` gives the reason for each.
     """
+    import pooch  # slow to import, and clients rarely download
+
     path, reasons = folder / file.name, []
     with suppress(OSError):  # a missing or unreadable copy is replaced
-        if file.md5 is not None and _compute_md5(path) == file.md5:
+        if file.md5 is not None and pooch.file_hash(path, "md5") == file.md5:
             return
     for address in file.addresses:
         try:
             _download_from(address, file, path)
             return
         except Exception as error:  # whatever the network layer raised
-            reasons.append(describe_failure(error))
+            reasons.append(_describe_failure(error))
     raise SimulationError("; ".join(dict.fromkeys(reasons)))
 
 
 def _download_from(address: str, file: RemoteFile, path: Path) -> None:
-    print(f"Downloading {address} to {path.parent}", file=sys.stderr)
+    import pooch
+
     path.parent.mkdir(parents=True, exist_ok=True)
-    # The name is unique, because other processes may be downloading the same file.
-    temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex[:12]}.part")
     was_missing = not os.path.exists(path)
-    try:
-        fetch_file(address, temporary, partial(_check_copy, file))
+    # In the cache itself, pooch would keep a damaged file that has no checksum.
+    with temporary_folder(path.parent, ".download-") as folder:
+        copy = pooch.Pooch(
+            folder,
+            base_url="",
+            registry={file.name: file.md5 and f"md5:{file.md5}"},
+            urls={file.name: address},
+            retry_if_failed=_NUM_RETRIES,
+        ).fetch(file.name, downloader=partial(_transfer, file))
         # Windows cannot replace a copy that another process has finished and opened.
         if not (was_missing and os.path.exists(path)):
-            temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)
+            os.replace(copy, path)
 
 
-def _check_copy(file: RemoteFile, path: Path) -> None:
-    if file.md5 is not None and _compute_md5(path) != file.md5:
-        raise SimulationError(
-            f"expected a file with MD5 {file.md5}, found {path.stat().st_size:,} bytes "
-            "with another checksum."
-        )
+def _transfer(file: RemoteFile, address: str, output: str, _: object) -> None:
+    """Make one attempt for pooch, which tries again after a `ValueError`."""
+    import pooch
+
+    os.remove(output)  # pooch has made it private, but users may share a cache
+    pooch.HTTPDownloader(
+        progressbar=True,
+        chunk_size=_CHUNK_BYTES,
+        timeout=_TIMEOUT_SECONDS,
+        headers={"User-Agent": "fl-lowrank", "Accept-Encoding": "identity"},
+        hooks={"response": _refuse_insecure_redirect},
+        verify=ssl.get_default_verify_paths().cafile or True,  # heeds SSL_CERT_FILE
+    )(address, output, None)
     if file.check is not None:
-        file.check(path)
+        try:
+            file.check(Path(output))
+        except SimulationError as error:
+            raise ValueError(str(error)) from error
 
 
-def _compute_md5(path: Path) -> str:
-    create = partial(hashlib.md5, usedforsecurity=False)  # FIPS systems require this
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, create).hexdigest()
+def _refuse_insecure_redirect(response: Any, **_: object) -> None:
+    """Allow a redirect only to HTTPS, or from HTTP to HTTP."""
+    if response.is_redirect:
+        target = urljoin(response.url, response.headers["Location"])
+        if urlsplit(target).scheme not in ("https", urlsplit(response.url).scheme):
+            response.close()
+            msg = f"expected a redirect to HTTPS, found one to {target}"
+            raise SimulationError(msg)
+
+
+def _describe_failure(error: Exception) -> str:
+    """Return an error as one short, printable line, since it may quote the server."""
+    text = (str(error) or type(error).__name__)[:_MAX_REASON_LENGTH]
+    return "".join(c if c.isprintable() else " " for c in text).strip(". ")

@@ -92,8 +92,11 @@ def _list_remote_files(torchvision_class: str) -> list[RemoteFile]:
 
     published = getattr(datasets, torchvision_class)
     checksums = dict(published.resources)
+    # Never fall back from HTTPS to HTTP. Fashion-MNIST is published only over HTTP.
+    secure = [mirror for mirror in published.mirrors if mirror.startswith("https:")]
+    mirrors = secure or published.mirrors
     return [
-        RemoteFile([mirror + name for mirror in published.mirrors], checksums[name])
+        RemoteFile([mirror + name for mirror in mirrors], checksums[name])
         for name in (f"{stem}.gz" for stem in _FILES)
     ]
 

@@ -12,7 +12,14 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from simulations.data import DATASETS, libsvm, load_dataset, plays, transfer
+from simulations.data import (
+    DATASETS,
+    download,
+    fashion_mnist,
+    libsvm,
+    load_dataset,
+    plays,
+)
 from simulations.data.dataset import DATA_VARIABLE, data_folder
 from simulations.data.download import RemoteFile, cache_folder, download_file
 from simulations.errors import SimulationError
@@ -100,7 +107,7 @@ def server(tmp_path, monkeypatch):
     """Serve all datasets to a machine with an empty cache and no data folder."""
     monkeypatch.delenv(DATA_VARIABLE, raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(transfer, "_PAUSE_SECONDS", [0])
+    monkeypatch.setattr(download, "_NUM_RETRIES", 0)
     monkeypatch.chdir(tmp_path)
     load_dataset.cache_clear()
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
@@ -151,7 +158,8 @@ def test_a_failed_download_leaves_nothing_and_says_what_to_do(name, fault, serve
     message = str(caught.value)
     assert f"save {server.address}{path.name} as {path}" in message
     assert DATA_VARIABLE in message
-    assert ("404" if fault == "missing" else "expected") in message
+    reasons = {"missing": "404", "truncated": "IncompleteRead"}
+    assert reasons.get(fault, "expected") in message
     assert message.isprintable()
     assert len(message) < 1000
     assert not list_cached_files()
@@ -160,7 +168,7 @@ def test_a_failed_download_leaves_nothing_and_says_what_to_do(name, fault, serve
 
 
 def test_a_stalled_download_times_out(server, monkeypatch):
-    monkeypatch.setattr(transfer, "_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr(download, "_TIMEOUT_SECONDS", 0.02)
     server.fault = "stalled"
     with pytest.raises(SimulationError, match="timed out"):
         DATASETS["a9a"]()
@@ -216,6 +224,13 @@ def test_the_next_mirror_is_tried(server):
     file = RemoteFile([f"{server.address}gone/a9a", f"{server.address}a9a"])
     download_file(file, cache_folder())
     assert (cache_folder() / "a9a").read_bytes() == ROWS
+
+
+def test_an_https_mirror_has_no_fallback_to_http(monkeypatch):
+    mirrors = ["https://127.0.0.1/a/", "http://127.0.0.1/b/", "https://127.0.0.1/c/"]
+    monkeypatch.setattr("torchvision.datasets.MNIST.mirrors", mirrors)
+    file, *_ = fashion_mnist._list_remote_files("MNIST")
+    assert file.addresses == [mirror + file.name for mirror in mirrors[::2]]
 
 
 def test_simultaneous_downloads_have_their_own_names_until_checked(server):

@@ -74,6 +74,13 @@ def test_the_form_of_the_file_does_not_matter(content):
     assert data.columns[1] == {"name": "city", "categories": ["Oslo", "Zürich"]}
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("cell", ["€", "12 €", "°", "ÄÖÜ", "é charset=windows-1252"])
+def test_symbols_do_not_change_the_encoding(cell, encoding):
+    data = read(("label,x\n" + f"{cell},1\n{cell},2\nb,3\n" * 9).encode(encoding))
+    assert set(data.classes.names) == {cell, "b"}
+
+
 def test_a_row_may_omit_its_last_empty_cells():
     data = read("y,a,b\n" + "u,1,2\nv,3\n" * 5)
     assert [column["mean"] for column in data.columns] == [2, 2]
@@ -264,6 +271,7 @@ def test_the_named_column_has_the_labels(name):
         ("a,label\n", "only the header"),
         ("a label\n1 2\n", "one column, 'a label'"),
         (b"PK\x03\x04\x00\x00", "workbook"),
+        (b"PK\x03\x04\x81\x8d", "workbook"),
         ("a,b\n1,y\n2,n\n", r"none among .*: 'a', 'b'\. .*--dataset t\.csv:b\.$"),
         (format_table(Class=[1, 2]), r"found 2 among .*t\.csv:Class"),
         (format_table(Label=[1, 2]), "Rename one"),

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
+import math
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, repeat
 from pathlib import Path
 from typing import TextIO
+
+import charset_normalizer
 
 from ....errors import SimulationError
 
@@ -81,39 +83,21 @@ def join_items(items: Sequence[str], limit: int) -> str:
 
 def open_text(path: Path) -> TextIO:
     """Open a file in its encoding, or raise if the file is not text."""
-    # Five bytes are undefined in cp1252. Their escapes keep different values apart.
-    return path.open(encoding=_detect_encoding(path), errors="backslashreplace")
-
-
-def _detect_encoding(path: Path) -> str:
-    with path.open("rb") as binary:
-        start = binary.read(3)
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif start == codecs.BOM_UTF8 or _is_utf8(path):
-        encoding = "utf-8-sig"
-    else:
-        encoding = "cp1252"
-    if any(JOINER in block for block in _iterate_blocks(path, encoding, "replace")):
+    matches = charset_normalizer.from_path(
+        path,
+        cp_isolation=["utf_8", "utf_16", "cp1252"],
+        threshold=math.inf,  # symbols such as "€" are no sign of a wrong encoding
+        preemptive_behaviour=False,  # nor is a cell that names an encoding
+    )
+    # The library's `best()` would take UTF-8 with many symbols for cp1252.
+    match = min(matches, key=lambda x: x.encoding == "cp1252", default=None)
+    if match is None or JOINER in str(match):
         raise SimulationError(
             "expected text in UTF-8, cp1252, or UTF-16 with a byte order mark, found "
-            "zero bytes, as in a workbook or an archive; save the table as CSV in "
+            "other bytes, as in a workbook or an archive; save the table as CSV in "
             "UTF-8."
         )
-    return encoding
-
-
-def _is_utf8(path: Path) -> bool:
-    try:
-        return all(_iterate_blocks(path, "utf-8", "strict"))
-    except UnicodeDecodeError:
-        return False
-
-
-def _iterate_blocks(path: Path, encoding: str, errors: str) -> Iterator[str]:
-    with path.open(encoding=encoding, errors=errors, newline="") as file:
-        while block := file.read(2**20):
-            yield block
+    return path.open(encoding=match.encoding)
 
 
 def iterate_rows(file: TextIO, separator: str) -> Iterator[Row]:

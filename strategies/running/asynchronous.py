@@ -242,6 +242,12 @@ def _seeded_sampling(
     return nullcontext()
 
 
+def _list_barred_nodes(grid: Grid) -> set[int]:
+    if isinstance(grid, CompressedGrid):
+        return grid._run_state.registry.list_barred()
+    return set()
+
+
 def run_versions(
     strategy: AsynchronousStrategy, plan: RunArguments, progress: TrainingProgress
 ) -> Result:
@@ -288,9 +294,10 @@ def run_versions(
         for message in queues.queued:
             message.content = strategy.renewed(message.content, progress)
 
-        # Step 3: sample clients to train. A node that has to evaluate is not idle.
+        # Step 3: sample clients to train. Evaluating and barred nodes are not idle.
         evaluating = queues.nodes(MessageType.EVALUATE)
-        strategy.evaluating = evaluating | {m.metadata.dst_node_id for m in messages}
+        evaluating |= {message.metadata.dst_node_id for message in messages}
+        strategy.evaluating = evaluating | _list_barred_nodes(plan.grid)
         if version < last_version:
             with _seeded_sampling(plan.grid, "train", version + 1, num_jobs):
                 jobs = strategy.configure_train(

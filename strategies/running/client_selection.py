@@ -15,7 +15,6 @@ from flwr.serverapp import Grid
 
 from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import purpose_of
-from ..ledger import Direction
 from ..messaging.outbox import Outbox
 from ..nodes.waiting import ForwardingGrid
 
@@ -23,7 +22,8 @@ from ..nodes.waiting import ForwardingGrid
 class ClientSelectionGrid(ForwardingGrid):
     """Compresses models as for an evaluation, and returns decompressed replies.
 
-    Without a downlink, and for messages that are pushed, it only counts their bytes.
+    Of pushed messages, it only counts the bytes. So it does without a downlink, unless
+    ``personal=`` needs a request.
 
     Parameters
     ----------
@@ -47,11 +47,11 @@ class ClientSelectionGrid(ForwardingGrid):
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages unchanged."""
-        return super().push_messages(self._count(messages, "down"))
+        return super().push_messages([self._count_sent(m) for m in messages])
 
     def pull_messages(self, *args: Any, **given: Any) -> Iterable[Message]:
         """Return the replies that have arrived."""
-        return self._count(super().pull_messages(*args, **given), "up")
+        return self._count_replies(super().pull_messages(*args, **given))
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
@@ -59,13 +59,13 @@ class ClientSelectionGrid(ForwardingGrid):
         """Send messages and wait for their replies."""
         messages = list(messages)
         run_state = self._outbox.state
-        if not run_state.downlink.compresses or not any(map(purpose_of, messages)):
-            messages = self._count(messages, "down")
-            return self._count(
-                super().send_and_receive(messages, timeout=timeout), "up"
+        needs_requests = run_state.downlink.compresses or run_state.uplink.personal
+        if not needs_requests or not any(map(purpose_of, messages)):
+            messages = list(map(self._count_sent, messages))
+            return self._count_replies(
+                super().send_and_receive(messages, timeout=timeout)
             )
-        self._count((m for m in messages if not purpose_of(m)), "down")
-        outgoing = [copy(m) if purpose_of(m) else m for m in messages]
+        outgoing = [copy(m) if purpose_of(m) else self._count_sent(m) for m in messages]
         ours = [m for m in outgoing if purpose_of(m)]
         self._outbox.record_connected(list(self.get_node_ids()))
         self._outbox.compress_messages(
@@ -75,10 +75,11 @@ class ClientSelectionGrid(ForwardingGrid):
         ids = {m.metadata.message_id for m in ours}
         return LoopInbox(run_state).decompress_replies(replies, ids, self._round)
 
-    def _count(
-        self, messages: Iterable[Message], direction: Direction
-    ) -> list[Message]:
-        messages = list(messages)
-        for message in messages:
-            self._outbox.state.count_other_message(message, direction, self._round)
-        return messages
+    def _count_sent(self, message: Message) -> Message:
+        return self._outbox.count_other_message(message, self._round)
+
+    def _count_replies(self, replies: Iterable[Message]) -> list[Message]:
+        replies = list(replies)
+        for reply in replies:
+            self._outbox.state.count_other_message(reply, "up", self._round)
+        return replies

@@ -9,6 +9,7 @@ from ..nodes.coalescing import with_coalescing
 from ..nodes.message_ids import with_message_ids
 from ..nodes.nonblocking_grid import with_nonblocking_pull
 from ..nodes.registry import ClientRegistry
+from ..nodes.withholding import WithholdingGrid
 from .keeping import KeepingGrid
 from .resending import ResendingGrid
 from .run import Run
@@ -21,20 +22,21 @@ def wrap_grid(
 
     A message passes the wrappers in this order, and a reply in reverse:
 
-    1. `ResendingGrid`, which sends a refused request again.
-    2. `KeepingGrid`, which lets the SuperLink keep models for late clients.
-    3. `CoalescingGrid`, which saves HTTP requests in a deployment.
-    4. `ChunkingGrid`, which keeps each of those requests small.
-    5. `MessageIdGrid`, if the Grid is not Flower's, and may assign no message IDs.
-    6. `NonBlockingGrid`, if the Grid's ``pull_messages`` waits for slow uploads.
+    1. `WithholdingGrid`, which answers the messages that must not be sent.
+    2. `ResendingGrid`, which sends a refused request again.
+    3. `KeepingGrid`, which lets the SuperLink keep models for late clients.
+    4. `CoalescingGrid`, which saves HTTP requests in a deployment.
+    5. `ChunkingGrid`, which keeps each of those requests small.
+    6. `MessageIdGrid`, if the Grid is not Flower's, and may assign no message IDs.
+    7. `NonBlockingGrid`, if the Grid's ``pull_messages`` waits for slow uploads.
 
     Parameters
     ----------
     grid : Grid
         The Grid that the ServerApp receives.
     clients : Run or ClientRegistry, optional
-        What the server knows about the clients. The first two wrappers need a run, and
-        coalescing needs at least a registry.
+        What the server knows about the clients. The first three wrappers need a run,
+        and coalescing needs at least a registry.
     waits_for_uploads : bool
         Whether a pull waits for all uploads that have begun, as Flower's own does.
     """
@@ -46,4 +48,4 @@ def wrap_grid(
     if isinstance(clients, ClientRegistry):
         return with_coalescing(grid, clients)
     grid = with_coalescing(grid, clients.state.registry)
-    return ResendingGrid(KeepingGrid(grid, clients), clients)
+    return WithholdingGrid(ResendingGrid(KeepingGrid(grid, clients), clients))

@@ -43,7 +43,6 @@ MODULE_OF_OTHER_TIER = re.compile(r"^pytestmark = \[?pytest\.mark\.(ci|slow)\b",
 GPU_WARNINGS = (
     "default",
     "error::pytest.PytestWarning",
-    "error:.* is deprecated, but keeps working",
     r"error:compressor\W",
 )
 

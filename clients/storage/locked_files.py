@@ -1,8 +1,4 @@
-"""Private folders and files, and file locks that are released when the holder dies.
-
-On POSIX systems ``filelock`` uses ``flock``, as earlier releases of fl-lowrank did
-directly, so processes of different releases exclude each other.
-"""
+"""Private folders and files, and file locks that are released when the holder dies."""
 
 from __future__ import annotations
 

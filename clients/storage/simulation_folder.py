@@ -23,7 +23,7 @@ from . import locked_files
 from .base import VARIABLE
 from .cleanup import LOCK, age
 
-#: Prefix of the marker files. Earlier releases share one marker with exactly this name.
+#: Prefix of the marker files.
 _IN_USE = "in-use"
 #: Names of the folder of a run, and of a folder that was renamed for deletion.
 _RUN_FOLDER = re.compile(r"[0-9a-f]{32}")
@@ -40,12 +40,12 @@ class Scratch:
     """Provide a temporary folder for each run, and remove folders that are not in use.
 
     The server removes the folder of a run that has ended; see
-    `fl_lowrank.runtime.simulated_state`. It may be killed or be of an earlier release,
-    so each process that uses a folder also locks its own marker file there. A process
-    releases the folder when it exits, or when it requests a new folder and the old one
-    has been idle for a day. The last process to release a folder removes it. Folders of
-    killed processes are removed by the same user's simulations an hour or more later.
-    A lock in the root folder serializes claiming and removing folders.
+    `fl_lowrank.runtime.simulated_state`. It may be killed, so each process that uses a
+    folder also locks its own marker file there. A process releases the folder when it
+    exits, or when it requests a new folder and the old one has been idle for a day. The
+    last process to release a folder removes it. Folders of killed processes are removed
+    by the same user's simulations an hour or more later. A lock in the root folder
+    serializes claiming and removing folders.
 
     Parameters
     ----------

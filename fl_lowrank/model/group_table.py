@@ -10,8 +10,7 @@ tensor, the table is::
     bits       ceil(log2(G + 1)) bits per untied tensor: 0 if it is encoded alone,
                g if it is in group g
 
-A group that is larger than a shard is written as several groups, which any release can
-read.
+A group that is larger than a shard is written as several groups.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@
 Common alternative spellings are accepted: see `characters`, `names` and `numbers`; also
 ``:`` for ``=``, other kinds of brackets, and ``->``, ``|`` or ``»`` for ``>>``. The
 class named by a call defines its valid settings. Every syntax tree prints in one
-canonical form, which all releases can parse.
+canonical form.
 
 A schedule (see `schedules`) may appear wherever a value or a compressor may. Spec
 strings come from the network, so they are never evaluated, and their length and nesting

@@ -44,7 +44,6 @@ from fl_lowrank.research.consensus.metrics import average
 from fl_lowrank.research.topology import Topology
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.runtime.default_device import cpu_by_default
-from fl_lowrank.runtime.lazy_names import warn_deprecated
 from fl_lowrank.runtime.simulated_state import remove_with
 from fl_lowrank.types import all_finite
 from fl_lowrank.wire.requests import EVALUATE, TRAIN
@@ -172,18 +171,6 @@ class Decentralised(Clocked):
     def relay(self) -> Relay:
         """The relay of the most recently started run."""
         return self._require_started()[0]
-
-    @property
-    def room(self) -> Relay:
-        """Former name of `relay`; deprecated."""
-        warn_deprecated("the attribute room", "relay")
-        return self.relay
-
-    @property
-    def survey(self) -> Evaluation:
-        """Former name of `evaluation`; deprecated."""
-        warn_deprecated("the attribute survey", "evaluation")
-        return self.evaluation
 
     @property
     def ledger(self) -> Ledger:

@@ -1,6 +1,6 @@
 """Resolves ``auto`` in the settings ``uplink`` and ``downlink``.
 
-The server does so, and clients of every release get an ordinary spec string.
+The server does so, and clients get an ordinary spec string.
 """
 
 from __future__ import annotations

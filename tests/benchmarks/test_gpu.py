@@ -30,16 +30,12 @@ import warnings
 import pytest
 import torch
 from fl_lowrank.research.averaging import CompressedMean
-from fl_lowrank.runtime.lazy_names import warn_deprecated
 
 pytestmark = pytest.mark.gpu
 torch.cuda.is_available = lambda: True
 
 def test_foreign():
     warnings.warn("compiling a kernel")
-
-def test_deprecated():
-    warn_deprecated("old", "new")
 
 def test_unused_rule():
     CompressedMean({"w": torch.zeros(3)}, "missing*: f16(); *: f16()", rank=0)
@@ -56,6 +52,6 @@ def test_the_report_lists_other_packages_warnings(tmp_path, monkeypatch):
     monkeypatch.setattr(gpu, "train_on_ray", {}.popitem)
     assert gpu.main(["--out", str(report)]) == 1
     text = report.read_text()
-    assert "2 failed, 1 passed, 1 warning" in text
-    assert text.endswith("\n- test_warning.py:12: UserWarning: compiling a kernel\n")
+    assert "1 failed, 1 passed, 1 warning" in text
+    assert text.endswith("\n- test_warning.py:11: UserWarning: compiling a kernel\n")
     assert "| KeyError: 'popitem(): dictionary is empty' |" in text

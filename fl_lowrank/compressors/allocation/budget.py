@@ -20,7 +20,7 @@ from ..quantization.natural import Natural
 from ..sparse.topk import TopK
 from .waterfill import Waterfill
 
-METHODS = ("dither", "topk", "lowrank", "best")
+METHODS = ("dither", "topk")
 #: The search for k stops when it is within this fraction of the largest k that fits.
 _TOLERANCE = 0.01
 
@@ -41,8 +41,7 @@ class Budget(Compressor):
         Maximum message size in bytes.
     method : str
         ``"topk"`` sends as many of the largest entries as fit, encoded as
-        ``topk(...) >> natural()``. All other methods are equivalent and exist for
-        compatibility with earlier releases: they use `Waterfill`, and fall back to
+        ``topk(...) >> natural()``. ``"dither"`` uses `Waterfill`, and falls back to
         ``"topk"`` if its message is too large.
 
     Raises

@@ -462,28 +462,11 @@ def test_arbitrary_tensor_names_are_supported() -> None:
     assert ModelCodec.decode(data, layout_of(update)).keys() == update.keys()
 
 
-def test_api_of_older_releases_still_works() -> None:
-    """Covers the format flags, ``is_common``, the ``step`` setter and ``fitted``."""
-    draws = RNG.child("earlier")
-    update = {"w": draws.normal(300, 200), "b": draws.child(1).normal(300)}
-    spec = "b: f16(); *: waterfill(ratio=0.1)"
-    for level, forms in [
-        (1, {"packed": False}),
-        (3, {"classed": False}),
-        (5, {}),
-    ]:
-        now = ModelCodec(spec, reads=level).encode(update, {}, draws)
-        assert ModelCodec(spec, **forms).encode(update, {}, draws) == now
-    codec = ModelCodec(spec)
+def test_shared_compressor_is_the_waterfill_of_the_rules() -> None:
+    codec = ModelCodec("b: f16(); *: waterfill(ratio=0.1)")
     assert codec.searches
     assert codec.is_common("w")
     assert not codec.is_common("b")
-    codec.step = 0.5
-    assert not codec.searches
-    groups, data, state = codec.fitted(update, {}, draws)
-    server_choice = ModelCodec(spec, told=Waterfill(step=0.5))
-    assert [group.compressor for group in groups] == [Waterfill(step=0.5), F16()]
-    assert (data, state) == server_choice.encode(update, {}, draws)
 
 
 def test_encoded_update_can_be_copied_and_pickled() -> None:

@@ -173,7 +173,7 @@ SETTINGS = (
     *(
         f'budget(bytes={n}, method="{m}")'
         for n in (1, 99, 10**9, HUGE)
-        for m in ("dither", "topk", "lowrank", "best")
+        for m in ("dither", "topk")
     ),
 )
 

@@ -75,8 +75,6 @@ class TaskSpec:
         for field in fields(cls):
             value = record.get(field.name, [])
             values[field.name] = tuple(value) if isinstance(value, list) else value
-        # Servers before release 0.17 do not send this field.
-        values["keeps_one_output"] = values["keeps_one_output"] is True
         spec = cls(**values)
         if not (
             spec.form in FORMS
@@ -86,6 +84,7 @@ class TaskSpec:
             and _is_tuple_of(str, spec.class_names)
             and _is_tuple_of(bool, spec.probability_modes)
             and _is_tuple_of(bool, (spec.is_uint8, spec.is_scaled))
+            and isinstance(spec.keeps_one_output, bool)
             and len(spec.class_names) in (0, len(spec.labels))
         ):
             raise SimulationError(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -13,30 +12,20 @@ from flwr.serverapp import Grid
 from fl_lowrank.rng import stream
 from fl_lowrank.strategies.inner.traits import PRIVATE, may_aggregate_with
 
-from ..common.seeding import seed_generators
+from ..common.seeding import randomize_generators, seed_generators
 from .annealed import Annealed
-
-logger = logging.getLogger("flwr")
 
 #: Holds the state of ``random`` on the user's strategy, so that checkpoints store it.
 _SAMPLING_STATE = "_simulation_sampling_state"
-_NOT_PRIVATE = (
-    "Strategy: in a simulation, the noise for differential privacy follows the seed, "
-    "so the model is not private; train a model that must be private in a deployment"
-)
 
 
 class Seeded(Annealed):
     """Seeds Python, NumPy and PyTorch for each call of the inner strategy.
 
-    Each round and method has its own seed, so that a resume changes no draw.
+    Each round and method has its own seed, so that a resume changes no draw. The
+    exception is the noise of Flower's DP wrappers, which anyone who knows the seed
+    could otherwise subtract from the model.
     """
-
-    def summary(self) -> None:
-        """Log the settings, and warn that seeded noise protects no data."""
-        super().summary()
-        if may_aggregate_with(self.inner, PRIVATE):
-            logger.warning(_NOT_PRIVATE)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -48,8 +37,10 @@ class Seeded(Annealed):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Aggregate the updates, with seeded generators."""
+        """Aggregate the updates, with seeded generators unless DP adds noise."""
         with self._seed_call("aggregate_train", server_round):
+            if may_aggregate_with(self.inner, PRIVATE):
+                randomize_generators()
             return super().aggregate_train(server_round, replies)
 
     def configure_evaluate(

@@ -122,6 +122,20 @@ def test_draws_follow_the_seed_and_the_round(uplink, tmp_path):
     assert set(whole).isdisjoint(list_draws(train(tmp_path / "b", settings, seed=1)))
 
 
+@pytest.mark.parametrize("uplink", ["none", "auto"])
+@pytest.mark.parametrize(
+    "name", ["build_clipped_by_server", "build_held_server_clipping"]
+)
+def test_privacy_noise_does_not_follow_the_seed(name, uplink, tmp_path):
+    settings = replace(SMALL, strategy=f"{OWN}:{name}", uplink=uplink, num_rounds=1)
+    (one,), (other,) = (
+        train(tmp_path / run, settings, 8, fraction_train=0.25) for run in "ab"
+    )
+    losses = [line["train_metrics"]["train_loss"] for line in (one, other)]
+    assert losses[0] == pytest.approx(losses[1])  # the same clients and batches
+    assert one["loss"] != other["loss"]
+
+
 def test_draws_in_a_deployment_do_not_follow_the_seed(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["flwr-serverapp"])
     settings = replace(SMALL, strategy=f"{OWN}:Drawing", num_rounds=1)

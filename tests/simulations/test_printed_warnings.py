@@ -51,14 +51,6 @@ def test_ignored_settings_and_lost_state_are_named_once(list_warnings):
 
 
 @pytest.mark.parametrize(
-    "name", ["build_clipped_by_server", "build_held_server_clipping"]
-)
-def test_seeded_noise_is_not_private(name, list_warnings):
-    (warning,) = list_warnings(f"--strategy {OWN}:{name}")
-    assert "follows the seed, so the model is not private" in warning
-
-
-@pytest.mark.parametrize(
     ("flags", "ignored"),
     [
         ("--momentum 0.9 --alpha 1 --preset compact --uplink sign()", ""),

@@ -331,7 +331,7 @@ class Settings(TaskSettings):
         least=0,
     )
     max_norm: float = option(
-        1000.0,
+        0.0,
         "Reject updates whose norm exceeds this multiple of the typical norm; 0 "
         "disables the check.",
         least=0,

@@ -42,7 +42,7 @@ def baseline_of(summaries: Sequence[Summary]) -> Summary | None:
             or summary.config.get("earlier")
             or summary.num_clients != baseline.num_clients
             or summary.num_rounds > baseline.num_rounds
-            or not differences
+            or not differences - {"max-norm"}  # which plain Flower ignores
             or not differences <= COMPRESSION_SETTINGS
         ):
             return None

@@ -18,7 +18,7 @@ from ..experiments.experiment import ADAM_CHOICES
 from ..storage.results import predates_auto
 
 #: The defaults of all releases, by setting; the last one is the current default.
-_DEFAULTS = {
+_DEFAULTS: Mapping[str, Sequence[object]] = {
     "uplink": (
         "topk(fraction=0.1) >> natural()",
         "waterfill(ratio=0.01)",
@@ -27,6 +27,7 @@ _DEFAULTS = {
         AUTO,
     ),
     "downlink": ("identity()", AUTO),
+    "max-norm": (1000.0, 0.0),
 }
 
 
@@ -36,10 +37,10 @@ def apply_earlier_defaults(
     configs: Sequence[Mapping[str, Any]],
 ) -> tuple[Experiment, dict[str, Any]]:
     """Return an experiment and its overrides as a folder's `configs` have read them."""
-    begun = dict[str, str]()
+    begun = dict[str, Any]()
     for key, (*earlier, now) in _DEFAULTS.items():
         found = {config["run_config"].get(key) for config in configs}
-        first = next((text for text in earlier if text in found), now)
+        first = next((value for value in earlier if value in found), now)
         if now not in found and first != now:
             begun[key] = first
     rates = dict(experiment.adam_rates)

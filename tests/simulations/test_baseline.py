@@ -49,5 +49,7 @@ def test_other_tasks_have_no_baseline() -> None:
     measured = read_summary("measured", [RunFolder(folder)])
     assert baseline_of([compressed(measured)]) is not None
     assert baseline_of([measured]) is None
+    today = compressed(measured, uplink="none", **{"max-norm": Settings.max_norm})
+    assert baseline_of([today]) is None
     assert baseline_of([compressed(measured, lr=0.2)]) is None
     assert baseline_of([replace(compressed(measured), num_clients=5)]) is None

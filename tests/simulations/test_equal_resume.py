@@ -195,6 +195,19 @@ def test_an_older_run_keeps_the_rates_of_sgd(simulate):
     assert "Using --server-lr 1 for fedadam.\nUsing --lr 0.1 for adamw." in text
 
 
+def test_an_older_run_keeps_its_norm_limit(simulate):
+    simulate(f"{TINY} --max-norm 1000")
+    request = RunFolder(ROOT).read("request.json")
+    del request["settings"]["max-norm"]  # since that value was the default
+    RunFolder(ROOT).write("request.json", request)
+    simulate(f"{RESUME} --num-rounds 3")
+    simulate(f"{TINY} --name b")
+    (old,), (new,) = (read_configs(ROOT.with_name(x)).values() for x in "ab")
+    assert old["run_config"]["max-norm"] == 1000.0
+    assert "earlier" not in old
+    assert new["run_config"]["max-norm"] == 0.0
+
+
 def test_the_older_pathological_partition_is_never_mixed_in_silence(simulate):
     flags = f"{TINY} --partition pathological --uplink none --resume"
     flags = flags.replace("--train-samples 120", "").replace("clients 2", "clients 4")

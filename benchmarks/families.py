@@ -189,9 +189,7 @@ def run_uplink(task: Task, seed: int, uplink: str | None) -> Run:
         strategy: Strategy = SeededFedAvg(federation, grid.node_ids)
         if uplink is not None:
             feedback = "plain" if uplink in _WITHOUT_FEEDBACK.values() else "ef"
-            strategy = Compressed(
-                strategy, uplink, feedback=feedback, replays=True, seed=0
-            )
+            strategy = Compressed(strategy, uplink, feedback=feedback, seed=0)
         strategy.start(grid, arrays, task.num_rounds, evaluate_fn=evaluate)
     accuracies, losses = zip(*scores, strict=True)
     rows = strategy.ledger.rounds() if isinstance(strategy, Compressed) else []

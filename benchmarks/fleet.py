@@ -9,7 +9,7 @@ The time is the CPU time outside the ClientApp. The stored models are the larges
 of the checkpoint's references, as a multiple of the model's size.
 
 ``python -m benchmarks.fleet large`` samples 8 of 24 and 10 of 100 clients for 5.8
-million weights, with plain Flower, the defaults, and ``replays=False``.
+million weights, with plain Flower, the defaults, and ``replays=True``.
 ``million`` samples 4 of 40 clients for 1.1 million weights. These times are per round,
 in the last five of 15 rounds, and a client's time includes its training.
 """
@@ -84,11 +84,10 @@ LARGE_FLEETS = {
 VARIANTS = {
     "default": Variant({}, {}),
     "replays": Variant({"replays": True}, {}),
-    "no-replays": Variant({"replays": False}, {}),
     "byte-limit": Variant({}, {MAX_BYTES_VARIABLE: str(DEFAULT_MAX_BYTES)}),
 }
 _USUAL_VARIANTS = {
-    "sampled": ["replays", "no-replays"],
+    "sampled": ["default", "replays"],
     "returning": ["default", "byte-limit"],
 }
 
@@ -167,7 +166,7 @@ def measure(fleet: Fleet, variant: Variant, seed: int = 0) -> Measurement:
 
 
 def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) -> None:
-    """Print a row for plain Flower, each checkout and no replays, per fleet."""
+    """Print a row for plain Flower, each checkout and replays, per fleet."""
     print(
         "| Clients | Library | Server (s) | Client (s) | Stored (MB) | Uplink ratio "
         "| Downlink ratio | Total ratio | Accuracy |\n" + "|---" * 9 + "|"
@@ -183,8 +182,8 @@ def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) 
             for label, folder in checkouts.items():
                 found = measure_load_in(folder, fleet, seed, compressed=True)
                 _print_load(fleet, label, found, plain)
-            found = measure_load_in(ROOT, fleet, seed, compressed=True, replays=False)
-            _print_load(fleet, "replays=False", found, plain)
+            found = measure_load_in(ROOT, fleet, seed, compressed=True, replays=True)
+            _print_load(fleet, "replays=True", found, plain)
 
 
 def _print_load(fleet: SampledFleet, label: str, found: Load, plain: Load) -> None:

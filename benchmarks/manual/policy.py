@@ -55,10 +55,6 @@ _MODULES = {
         "fl_lowrank.strategies.precision.refactoring",
         "fl_lowrank.strategies.precision.widening",
     ),
-    "shared step": (
-        "fl_lowrank.model.step_controller",
-        "fl_lowrank.strategies.precision.rate_control",
-    ),
     "secure sum": (
         "fl_lowrank.legacy.windows",
         "fl_lowrank.strategies.legacy.secure.ways",
@@ -235,7 +231,6 @@ def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
     applies = {
         "lossy": any(not codec.is_lossless for codec in codecs),
         "waterfill": any(codec.shared_compressor is not None for codec in codecs),
-        "shared step": uplink.has_shared_step and not settings.is_private,
         "small model": setup.is_small_float64,
         "size floor": _get_size_floor(settings, setup) > 0,
         "secure sum": setup.is_secure,
@@ -244,7 +239,7 @@ def _list_mechanisms(settings: Settings, setup: Setup) -> list[str]:
         "downlink": bool(downlinks),
         "downlink step": any(map(follows_updates, downlinks)),
         "refactoring": observed.is_refactored,
-        "reshaped replies": observed.lacks_updates or observed.reshaped_share > 0.0,
+        "reshaped replies": observed.lacks_updates,
     }
     return [mechanism for mechanism in applies if applies[mechanism]]
 

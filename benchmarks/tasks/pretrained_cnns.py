@@ -148,8 +148,6 @@ def train_fleet(network: str, settings: Settings, seed: int) -> dict[str, float]
         if round_ == _FLEET_ROUNDS:
             figures["client"] = score()
 
-    if settings is not None:
-        settings = {"replays": True, **settings}  # as with Flower's own sampling
     with Pairing(settings, seed) as pairing:
         grid = pairing.connect(_create_app(model, train, evaluate), 3 * _FLEET_ROUNDS)
         initial = ArrayRecord(model.state_dict())

@@ -52,7 +52,7 @@ class Load(NamedTuple):
 
 
 def measure_load(
-    fleet: SampledFleet, seed: int, *, compressed: bool, replays: bool = True
+    fleet: SampledFleet, seed: int, *, compressed: bool, replays: bool = False
 ) -> Load:
     """Train with plain Flower or with the defaults, in this process."""
     task = Task(
@@ -79,7 +79,7 @@ def measure_load(
 
     strategy: Any = FedAvg(fraction_evaluate=0.0)
     pair_sampling(strategy, federation)
-    if compressed:  # with Flower's own sampling, replays would be on too
+    if compressed:
         strategy = Compressed(strategy, seed=seed, replays=replays)
     seconds, stored_bytes, scores = [], [0], []
     begin = 0.0

@@ -43,4 +43,4 @@ def test_an_earlier_release_gets_a_row(monkeypatch, capsys):
     monkeypatch.setitem(LARGE_FLEETS, "large", [SampledFleet(2, 6, (16,), 3)])
     main(["large", "--against", commit])
     labels = [row.split(" | ")[1] for row in capsys.readouterr().out.splitlines()[2:]]
-    assert labels == ["plain Flower", "this checkout", commit, "replays=False"]
+    assert labels == ["plain Flower", "this checkout", commit, "replays=True"]

@@ -29,16 +29,16 @@ class Mine(TopK):
 
 
 @pytest.mark.parametrize(
-    ("name", "num_replies", "replays"),
+    ("name", "num_replies"),
     [
-        ("fedavg", 2, True),
-        ("fedbuff", 2, True),
-        ("flwr.serverapp.strategy:FedMedian", 2, True),
-        (f"{OWN}:Choosing", 1, False),
+        ("fedavg", 2),
+        ("fedbuff", 2),
+        ("flwr.serverapp.strategy:FedMedian", 2),
+        (f"{OWN}:Choosing", 1),
     ],
 )
-def test_a_strategy_samples_and_replays_as_usual(
-    name, num_replies, replays, monkeypatch
+def test_a_strategy_samples_as_usual_and_without_replays(
+    name, num_replies, monkeypatch
 ):
     task = {"model": "tests.support.small_task:Classifier", "partition": "iid"}
     task |= {
@@ -51,7 +51,7 @@ def test_a_strategy_samples_and_replays_as_usual(
     monkeypatch.setattr(server_app, "build_strategy", lambda _: strategy)
     train_over_loopback(4, settings)
     assert strategy.ledger.round(1)["num_replies"] == num_replies
-    assert strategy._current_run.replays == replays
+    assert not strategy._run_settings.replays
 
 
 @pytest.mark.parametrize(

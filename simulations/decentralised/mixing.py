@@ -134,7 +134,12 @@ class Mixer:
 
 
 def _exact_bytes(tensors: dict[str, Tensor]) -> int:
-    # Use ones: initial parameters may be zero, and zeros take no space when encoded.
-    full = {name: torch.ones_like(tensor) for name, tensor in tensors.items()}
+    """Return the size of tensors like these once training has made them dense."""
+    # Initial values may be zero or equal, and then take less space when encoded.
+    generator = torch.Generator().manual_seed(0)
+    full = {
+        name: torch.randn(x.shape, generator=generator, dtype=x.dtype)
+        for name, x in tensors.items()
+    }
     data, _ = ModelCodec("identity()").encode(full, {}, rng.stream(0))
     return len(data)

@@ -107,7 +107,7 @@ def test_a_deployment_outlasts_an_exception(settings, monkeypatch):
 def test_the_report_counts_missing_and_rejected_updates(
     strategy, settings, monkeypatch
 ):
-    settings = replace(settings, strategy=strategy)
+    settings = replace(settings, strategy=strategy, max_norm=1000.0)
     train_locally, calls = client_app.train_locally, itertools.count(1)
 
     def diverge(model, *arguments, **options):

@@ -317,7 +317,8 @@ class EF(Feedback):
             msg = (
                 f"ef: residual plus update is up to {float(x.abs().max()):.3g} (model "
                 f"delta divided by the learning rate), which {self.precision} cannot "
-                "hold; use precision=bfloat16, or omit precision"
+                "hold; unless training has diverged, use precision=bfloat16, or omit "
+                "precision"
             )
             raise InputError(msg)
         return stored

@@ -36,8 +36,8 @@ _SCALE_GAP = 10.0  # ratio of root mean squares; typical networks have gaps of u
 class Group:
     """Tensors that are encoded together, and their compressor.
 
-    ``shares_step`` is True if all clients may share the compressor's quantization step;
-    see `ModelCodec.shared_compressor`. `ModelCodec.with_bit_limit` sets ``max_bits``.
+    ``shares_step`` is True for the groups of `ModelCodec.shared_compressor`.
+    `ModelCodec.with_bit_limit` sets ``max_bits``.
     """
 
     names: tuple[str, ...]

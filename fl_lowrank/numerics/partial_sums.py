@@ -27,6 +27,24 @@ _SLICE = 2**18
 Weighted: TypeAlias = "tuple[Addend, float]"
 
 
+@dataclass(frozen=True)
+class SegmentScales:
+    """A factor for each of the tensors that a flat vector concatenates.
+
+    Attributes
+    ----------
+    ends, factors : Tensor
+        The end offset of each tensor, and its factor in float64.
+    """
+
+    ends: Tensor
+    factors: Tensor
+
+    def at(self, places: Tensor) -> Tensor:
+        """Return the factor of each flat index."""
+        return self.factors[torch.searchsorted(self.ends, places, right=True)]
+
+
 class Addend(ABC):
     """A validated payload, ready to be added to a float tensor of the same shape."""
 
@@ -47,6 +65,15 @@ class Addend(ABC):
     @abstractmethod
     def scaled(self, factor: float) -> Addend:
         """Return this addend multiplied by ``factor``."""
+
+    def scaled_by_segment(self, scales: SegmentScales) -> Addend:
+        """Return this addend with each segment multiplied; by default, densely."""
+        values = torch.zeros(int(scales.ends[-1]), dtype=torch.float64)
+        add_all([(self, 1.0)], values)
+        segments = values.tensor_split(scales.ends[:-1])
+        for segment, factor in zip(segments, scales.factors, strict=True):
+            segment.mul_(factor)
+        return Dense(values)
 
     @classmethod
     def merged(cls, parts: Sequence[tuple[Self, float]]) -> Sequence[Weighted]:
@@ -100,6 +127,11 @@ class Sparse(Entries):
     """A sparse addend: values at distinct ``indices`` of the flattened sum."""
 
     indices: Tensor
+
+    def scaled_by_segment(self, scales: SegmentScales) -> Sparse:
+        """See `Addend`."""
+        factors = scales.at(self.indices).to(self.values.dtype)
+        return replace(self, values=factors.mul_(self.values))
 
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:
@@ -224,6 +256,14 @@ class LowRankPlusSparse(Addend):
         """See `Addend`."""
         matrices = tuple((begin, f.scaled(factor)) for begin, f in self.matrices)
         return LowRankPlusSparse(matrices, self.entries.scaled(factor))
+
+    def scaled_by_segment(self, scales: SegmentScales) -> LowRankPlusSparse:
+        """See `Addend`; each matrix is one of the segments."""
+        matrices = tuple(
+            (begin, factors.scaled(float(scales.at(torch.tensor(begin)))))
+            for begin, factors in self.matrices
+        )
+        return LowRankPlusSparse(matrices, self.entries.scaled_by_segment(scales))
 
     @classmethod
     def add_many(cls, parts: Sequence[tuple[Self, float]], out: Tensor) -> None:

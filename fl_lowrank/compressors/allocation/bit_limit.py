@@ -26,9 +26,3 @@ def compute_byte_limit(max_bits: float, numel: int) -> float | None:
 def compute_accepted_sizes(limit: float) -> tuple[float, float]:
     """Return the smallest and the largest size that count as being at a limit."""
     return _NEAR_LIMIT * limit, _ABOVE_LIMIT * limit
-
-
-def reaches_limit(size: int, max_bits: float, numel: int) -> bool:
-    """Return whether a size is at the limit or above it."""
-    limit = compute_byte_limit(max_bits, numel)
-    return limit is not None and size >= _NEAR_LIMIT * limit

@@ -31,10 +31,7 @@ def decode_metrics(line: bytes) -> tuple[int, Mapping[str, Any]]:
     round_, stored = json.loads(line)
     if isinstance(stored, str):
         return round_, dict(from_plain(unpack(b64decode(stored))))
-    try:
-        return round_, MetricRecord(stored)
-    except TypeError:  # before release 0.18, a dict was written like a record
-        return round_, stored
+    return round_, MetricRecord(stored)
 
 
 def _make_storable(value: object) -> Any:

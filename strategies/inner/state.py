@@ -266,7 +266,7 @@ def _save_attributes(
 def _restore_attributes(strategy: object, saved: dict[str, Any], links: _Links) -> None:
     """Restore the saved attributes, and warn of state that the checkpoint lacks."""
     lost = set(saved.get(_UNSAVED, ()))
-    # Earlier releases saved fewer types, and did not list what they left out.
+    # The checkpoint may also lack an attribute without listing it.
     attributes = _list_attributes(strategy, links).items()
     lost |= {n for n, value in attributes if n not in saved and not _is_setting(value)}
     for name, plain in saved.items():

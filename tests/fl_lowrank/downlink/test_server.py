@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fl_lowrank.compat.plans import upgrade_downlink_state
+from fl_lowrank.compat.downlink import upgrade_downlink
 from fl_lowrank.downlink.reference_model import fingerprint
 from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
@@ -174,7 +174,7 @@ def test_a_checkpoint_with_one_shared_reference_opens(version: int, tmp_path) ->
         **{"held": {"a": fingerprint(model, version)}, "refusals": {}, "state": {}},
     }
     client.server = Network(WATERFILL).server
-    ReferenceFolder(tmp_path).load(client.server, upgrade_downlink_state(state))
+    ReferenceFolder(tmp_path).load(client.server, upgrade_downlink(state))
     for number in (1, 2):
         model = model | {"p": (normal(9, 40) * (1 + number / 99)).softmax(-1)}
         found = client.get(model, number)

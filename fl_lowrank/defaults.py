@@ -25,7 +25,7 @@ from .types import Compressor
 DEFAULT_UPLINK = "waterfill(ratio=0.01, nmse=exponential(0.003, 0.3, rounds=20))"
 #: The bits per entry that a large model spends on that target, once it has a residual.
 DEFAULT_UPLINK_BITS = 1.0
-#: The step follows the clients' updates, and is at most twice the delta. The smallest
+#: The step follows the model's change, and is at most twice the delta. The smallest
 #: size matters where a few large entries, such as counters, dominate both.
 DEFAULT_DOWNLINK = (
     "waterfill(ratio=0.01, overall=2.0, updates=exponential(0.5, 1.6, rounds=12))"
@@ -34,8 +34,13 @@ DEFAULT_DOWNLINK = (
 MOMENTUM_UPLINK = "waterfill(ratio=0.025, nmse=0.02)"
 MOMENTUM_DOWNLINK = "waterfill(ratio=0.02, overall=2.0, updates=1.0)"
 #: The preset "precise", which also replaces the others if there are control variates.
-PRECISE_UPLINK = "waterfill(nmse=0.001)"
+#: It has the default's size targets, which can be stricter than its error targets.
+PRECISE_UPLINK = "waterfill(ratio=0.01, nmse=0.001)"
 PRECISE_DOWNLINK = "waterfill(ratio=0.01, overall=0.5, updates=0.1)"
+_PRECISE_WITH_MOMENTUM = (
+    "waterfill(ratio=0.025, nmse=0.001)",
+    "waterfill(ratio=0.02, overall=0.5, updates=0.1)",
+)
 #: Selects the default downlink, unless the model is tiny or the uplink is lossless.
 AUTO = "auto"
 #: Seconds after which a request expires if the app sets no timeout.
@@ -81,7 +86,7 @@ class Protections(NamedTuple):
     switched_on, switched_on_with_optimizer : str
         What ``downlink=True`` selects, which is never coarser than `DEFAULT_DOWNLINK`.
     is_strict : bool
-        Whether the downlink forgoes every adaptation that could coarsen its step.
+        Whether the preset forgoes every adaptation that could make it coarser.
     window_nmse : float
         The error target of masked updates under secure aggregation; 0 for all bits.
     start_factor : float
@@ -162,13 +167,15 @@ PRESETS = {
     "precise": Preset(
         PRECISE_UPLINK,
         PRECISE_DOWNLINK,
-        with_server_optimizer=SpecPair(PRECISE_UPLINK, PRECISE_DOWNLINK),
-        uplink_without_feedback=PRECISE_UPLINK,
+        with_server_optimizer=SpecPair(*_PRECISE_WITH_MOMENTUM),
+        uplink_without_feedback=_PRECISE_WITH_MOMENTUM[0],
         switched_on=PRECISE_DOWNLINK,
-        switched_on_with_optimizer=PRECISE_DOWNLINK,
+        switched_on_with_optimizer=_PRECISE_WITH_MOMENTUM[1],
         is_strict=True,
         window_nmse=0.001,
         start_factor=0.1,
+        scales_with_absence=True,
+        size_floor=SIZE_FLOOR,
     ),
 }
 

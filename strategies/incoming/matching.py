@@ -118,8 +118,6 @@ class PendingRequest(MessageContext):
     client_copy : Mapping, optional
         If the request is overtaken, the client's part of an aggregated feedback state
         as it was before.
-    ratio_factor : float
-        The factor in the request's ``ratio`` that offsets a widening of the model.
     keep_until : float
         The Unix time until which the SuperLink may keep the message for a late client.
     """
@@ -133,7 +131,6 @@ class PendingRequest(MessageContext):
     tightened: Reason | None = None
     state: RequestState = RequestState.AWAITED
     client_copy: Tensors | None = None
-    ratio_factor: float = 1.0
     keep_until: float = 0.0
 
     @property

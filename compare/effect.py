@@ -10,7 +10,7 @@ from functools import partial
 from statistics import stdev
 from typing import TypeAlias
 
-from fl_lowrank.strategies.ledger import NOTABLE_NETWORK_SHARE
+from fl_lowrank.strategies.reporting.formatting import NOTABLE_NETWORK_SHARE
 
 from .direction import measure_harm
 from .record import SOURCES, RunRecord

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl_lowrank.strategies.ledger import Direction, Entry, Purpose, format_size
+from fl_lowrank.strategies.ledger import Direction, Entry, Purpose
 from fl_lowrank.strategies.reporting.advice import (
     describe_small_model,
     format_array_table,
 )
 from fl_lowrank.strategies.reporting.evidence import is_due_to_dtypes
+from fl_lowrank.strategies.reporting.formatting import format_size
 from fl_lowrank.strategies.reporting.initial_cost import (
     NOTABLE_SHARE,
     InitialCost,

@@ -20,7 +20,7 @@ from fl_lowrank.parsing.numbers import bits_per_second
 from fl_lowrank.parsing.values import parse_int
 from fl_lowrank.runtime import extras
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.ledger import format_size
+from fl_lowrank.strategies.reporting.formatting import format_size
 
 from .app import App, pack_app, read_app
 from .comparison import Comparison

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from fl_lowrank.strategies.ledger import format_size
+from fl_lowrank.strategies.reporting.formatting import format_size
 
 from .direction import find_direction
 from .effect import Difference, Effect, count_last_rounds, is_before_training

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any
 
-from fl_lowrank.strategies.ledger import format_size
+from fl_lowrank.strategies.reporting.formatting import format_size
 
 from .neighbors import Neighbors
 from .record import AppError

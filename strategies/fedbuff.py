@@ -28,7 +28,7 @@ from fl_lowrank.parsing import values
 
 from .aggregation.patience import Patience
 from .checkpoint.progress import TrainingProgress
-from .ledger import rebuild_metrics
+from .reporting.round_metrics import rebuild_metrics
 from .running.asynchronous import run_versions
 from .running.loop import EvaluateFn, RunArguments, ShouldStop
 

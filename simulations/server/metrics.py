@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from fl_lowrank.strategies.checkpoint.progress import TrainingProgress
-from fl_lowrank.strategies.ledger import METRIC_KEYS
+from fl_lowrank.strategies.reporting.round_metrics import METRIC_KEYS
 
 from ..storage.results import Round
 

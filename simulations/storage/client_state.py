@@ -12,7 +12,7 @@ from fl_lowrank.clients.storage.cleanup import FOLDER, MEMORY
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.runtime.files import STATE_FOLDER_VARIABLE
-from fl_lowrank.strategies.ledger import format_size
+from fl_lowrank.strategies.reporting.formatting import format_size
 
 from ..config import Settings
 from ..settings.environment import set_variable

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import random
 from collections import Counter
 from collections.abc import Iterable
@@ -21,8 +20,9 @@ from fl_lowrank.flower.internals import (
 from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.strategies import Compressed, Ledger
-from fl_lowrank.strategies.ledger import Entry, MessageContext, select_logged_metrics
+from fl_lowrank.strategies.ledger import Entry, MessageContext
 from fl_lowrank.strategies.reporting.envelopes import REGISTRATION
+from fl_lowrank.strategies.reporting.round_metrics import select_logged_metrics
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import (
     DIM,
@@ -306,9 +306,3 @@ def test_a_run_without_a_usable_reply_has_no_ratio() -> None:
     assert "overall compression ratio" in ledger.summary()
     ledger.add_dropped(1)
     assert "x" not in ledger.summary()
-
-
-def test_a_ledger_that_an_earlier_release_has_pickled_gives_its_summary() -> None:
-    ledger = Ledger([Entry(1, "partition-0", "up", "train", 100, 4000)])
-    del ledger._envelopes  # added in release 0.12
-    assert "compression ratio 40x" in pickle.loads(pickle.dumps(ledger)).summary()

@@ -1,101 +1,35 @@
-"""Accounting of communication cost: message sizes, and Flower's estimated overhead."""
+"""Counts the bytes of a run's messages, and computes its compression ratios."""
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import zip_longest
-from typing import Any, Literal, NamedTuple, TypeAlias, cast, get_args
+from typing import Any
 
-import numpy as np
-from flwr.app import Message, MetricRecord
+from flwr.app import Message
 
-from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.checkpoints import upgrade_ledger
 from fl_lowrank.flower.coalescing import unique_array_data
 from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
-from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
-from fl_lowrank.plan.rules import REASONS, Mode, Reason
+from fl_lowrank.plan.rules import Mode, Reason
 
-from .reporting.envelopes import Envelopes, estimate_envelopes
-from .reporting.value_sizes import measure_content
-
-Direction = Literal["up", "down"]
-Purpose = Literal["train", "evaluate"]
-_DIRECTIONS: tuple[Direction, ...] = get_args(Direction)
-_PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
-#: Round, direction and purpose: the key under which message sizes are summed.
-Kind: TypeAlias = tuple[int, Direction, Purpose]
-#: Direction, name, mode, reason and cause: the key of an array's summed bytes.
-ArrayKind: TypeAlias = tuple[Direction, str, Mode, Reason, Cause | None]
-#: Clients choose the names of new arrays, so further ones count as overhead.
-_MAX_ARRAY_ROWS = 1 << 17
-#: They also choose the keys of their metrics; further ones count under an empty key.
-_MAX_KEYS = 1 << 10
-_MAX_KEY_LENGTH = 100
-#: If Flower's overhead lowers a ratio below this share, reports give both ratios.
-NOTABLE_NETWORK_SHARE = 0.8
-_MOMENTS = tuple(
-    direction + more for direction in _DIRECTIONS for more in ("", "_dense")
+from ..reporting.envelopes import estimate_envelopes
+from ..reporting.formatting import NetworkTraffic, format_failed_summary, format_summary
+from ..reporting.value_sizes import measure_content
+from .rows import (
+    DIRECTIONS,
+    PURPOSES,
+    Breakdown,
+    Direction,
+    Entry,
+    Kind,
+    MessageContext,
+    Purpose,
+    Totals,
 )
-
-
-@dataclass(frozen=True)
-class Entry:
-    """The size of one message.
-
-    ``size_bytes`` is the sum of ``len(array.data)``, which Flower sends unchanged;
-    ``dense_bytes`` is the uncompressed size of the same arrays. ``socket_up`` and
-    ``socket_down`` estimate the network traffic that the message causes for a deployed
-    client, including the client's own calls to fetch or send it; see
-    `estimate_socket_bytes`.
-    """
-
-    round: int
-    client: str
-    direction: Direction
-    purpose: Purpose
-    size_bytes: int
-    dense_bytes: int
-    socket_up: int = 0
-    socket_down: int = 0
-
-
-@dataclass(frozen=True)
-class MessageContext:
-    """The client that a message is sent to or received from, and its purpose.
-
-    Attributes
-    ----------
-    client : str
-        Client key: the client's identity, independent of its node ID.
-    round : int
-        Round of the request.
-    purpose : str
-        The client's task, ``"train"`` or ``"evaluate"``. The latter includes all
-        messages that are not part of training, such as queries and late replies.
-    capabilities : Capabilities
-        The client's capabilities, which determine whether its messages are coalesced.
-    """
-
-    client: str
-    round: int
-    purpose: Purpose
-    capabilities: Capabilities = field(default_factory=Capabilities, kw_only=True)
-
-
-class Totals(NamedTuple):
-    """Sums over the messages of one round, direction and purpose; see `Entry`."""
-
-    num_messages: int = 0
-    size_bytes: int = 0
-    dense_bytes: int = 0
-    socket_up: int = 0
-    socket_down: int = 0
-
+from .storage import load_breakdown, load_counts, save_breakdown, save_counts
 
 _ZERO_TOTALS = Totals()
 
@@ -145,14 +79,10 @@ class Ledger:
     errors: dict[int, tuple[float, int]] = field(default_factory=dict)
     totals: dict[Kind, Totals] = field(default_factory=dict)
     clients: dict[str, None] = field(default_factory=dict)
-    #: Bytes sent and uncompressed bytes, of each array and of each direction.
-    _arrays: dict[ArrayKind, tuple[int, int]] = field(default_factory=dict, init=False)
+    _breakdown: Breakdown = field(default_factory=Breakdown, init=False)
+    #: Bytes sent and uncompressed bytes, of each direction.
     _sent: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
     _dense: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
-    #: Bytes of metrics and config values by key, and of those without an `Entry`.
-    _values: Counter[tuple[Direction, str]] = field(default_factory=Counter, init=False)
-    _without_entry: Counter[Direction] = field(default_factory=Counter, init=False)
-    _envelopes: Envelopes = field(default_factory=Counter, init=False)
     #: Index in ``entries`` of the last reply, by client and purpose.
     _last: dict[tuple[str, Purpose], int] = field(
         default_factory=dict, init=False, repr=False, compare=False
@@ -162,7 +92,7 @@ class Ledger:
         for (_, direction, _), sums in self.totals.items():
             self._sent[direction] += sums.size_bytes
             self._dense[direction] += sums.dense_bytes
-        for direction in _DIRECTIONS:
+        for direction in DIRECTIONS:
             moments = (
                 sizes.get(f"{direction}_dense", 0) for sizes in self.moments.values()
             )
@@ -195,80 +125,14 @@ class Ledger:
 
     def plain(self) -> dict[str, Any]:
         """Return the totals as a state dict for a checkpoint."""
-        rows = [
-            (
-                round_,
-                _DIRECTIONS.index(direction),
-                _PURPOSES.index(purpose),
-                sums.num_messages,
-                sums.size_bytes,
-                sums.dense_bytes,
-                sums.socket_up,
-                sums.socket_down,
-            )
-            for (round_, direction, purpose), sums in self.totals.items()
-        ]
-        width = len(get_args(Kind)) + len(Totals._fields)
-        tables = {
-            "seconds": list(self.seconds.items()),
-            "dropped": list(self.dropped.items()),
-            "gradients": list(self.gradients.items()),
-            "moments": list(self.moments.items()),
-            "errors": list(self.errors.items()),
-        }
-        arrays = []
-        causes = []  # a separate list, which older checkpoints lack
-        for (direction, name, mode, reason, cause), sizes in self._arrays.items():
-            arrays.append((direction, name, mode, reason, *sizes))
-            causes.append(None if cause is None else cause.name)
-        return {
-            "clients": list(self.clients),
-            "totals": np.array(rows, np.int64).reshape(len(rows), width),
-            # One JSON string, because a checkpoint stores metadata for each value.
-            "tables": json.dumps(tables),
-            "arrays": json.dumps(arrays),
-            "causes": json.dumps(causes),
-            "values": json.dumps([list(self._values.items()), self._without_entry]),
-            "envelopes": json.dumps(self._envelopes),
-        }
+        return save_counts(self) | save_breakdown(self._breakdown)
 
     @classmethod
     def resumed(cls, plain: Mapping[str, Any]) -> Ledger:
-        """Restore a ledger from a checkpoint; older releases stored every entry."""
+        """Restore a ledger from the state dict of any release."""
         plain = upgrade_ledger(plain)
-        clients = plain["clients"]
-        entries = [
-            Entry(
-                round_, clients[i], _DIRECTIONS[direction], _PURPOSES[purpose], *sizes
-            )
-            for round_, i, direction, purpose, *sizes in plain["entries"].tolist()
-        ]
-        totals = {
-            (round_, _DIRECTIONS[direction], _PURPOSES[purpose]): Totals(*sums)
-            for round_, direction, purpose, *sums in plain["totals"].tolist()
-        }
-        tables = json.loads(plain["tables"])
-        ledger = cls(
-            entries,
-            seconds=dict(tables["seconds"]),
-            dropped=dict(tables["dropped"]),
-            gradients=dict(tables["gradients"]),
-            moments=dict(tables["moments"]),
-            errors=dict(tables["errors"]),
-            totals=totals,
-            clients=dict.fromkeys(clients),
-        )
-        causes = json.loads(plain["causes"])
-        for row, key in zip_longest(json.loads(plain["arrays"]), causes):
-            direction, name, mode, text, size, dense = row
-            reason = REASONS.get(text, Reason.UNREPORTED)
-            cause = Cause.__members__.get(key)
-            cost = ArrayCost(name, Mode(mode), reason, size, dense, cause)
-            ledger.add_arrays(direction, [cost])
-        values, without_entry = json.loads(plain["values"])
-        ledger._values.update({tuple(kind): size for kind, size in values})
-        ledger._without_entry.update(without_entry)
-        ledger.add_envelopes(json.loads(plain["envelopes"]))
+        ledger = cls(**load_counts(plain))
+        ledger._breakdown = load_breakdown(plain)
         return ledger
 
     def note(
@@ -305,24 +169,17 @@ class Ledger:
             )
         )
         if content is not None:
-            self._add_values(direction, measure_content(content))
+            self._breakdown.add_values(direction, measure_content(content))
             self.add_envelopes(estimate_envelopes(content, direction, dense_sizes))
 
     def add_envelopes(self, envelopes: Mapping[str, int]) -> None:
         """Count the bytes of messages beside their arrays and values."""
-        self._envelopes.update(envelopes)
+        self._breakdown.envelopes.update(envelopes)
 
     def note_values(self, direction: Direction, sizes: Counter[str]) -> None:
         """Record a message without arrays that belongs to no round, such as a query."""
-        self._add_values(direction, sizes)
-        self._without_entry[direction] += sizes.total()
-
-    def _add_values(self, direction: Direction, sizes: Counter[str]) -> None:
-        for key, size in sizes.most_common():
-            kind = direction, key[:_MAX_KEY_LENGTH]
-            if kind not in self._values and len(self._values) >= _MAX_KEYS:
-                kind = direction, ""
-            self._values[kind] += size
+        self._breakdown.add_values(direction, sizes)
+        self._breakdown.without_entry[direction] += sizes.total()
 
     def correct(self, about: MessageContext, dense_bytes: int) -> None:
         """Set the uncompressed size of a client's last reply, once it is parsed."""
@@ -338,11 +195,7 @@ class Ledger:
 
     def add_arrays(self, direction: Direction, costs: Iterable[ArrayCost]) -> None:
         """Attribute the bytes of a message that `note` has counted to its arrays."""
-        for name, mode, reason, size, dense, cause in costs:
-            kind = direction, name, mode, reason, cause
-            if kind in self._arrays or len(self._arrays) < _MAX_ARRAY_ROWS:
-                old_size, old_dense = self._arrays.get(kind, (0, 0))
-                self._arrays[kind] = old_size + size, old_dense + dense
+        self._breakdown.add_arrays(direction, costs)
 
     def add_seconds(self, round_: int, what: str, seconds: float) -> None:
         """Add encoding time (summed over all clients) or decoding time to a round."""
@@ -453,11 +306,11 @@ class Ledger:
             (direction, purpose): self.totals.get(
                 (round_, direction, purpose), _ZERO_TOTALS
             )
-            for direction in _DIRECTIONS
-            for purpose in _PURPOSES
+            for direction in DIRECTIONS
+            for purpose in PURPOSES
         }
         replies = sums["up", "train"]
-        dense_down = sum(sums["down", purpose].dense_bytes for purpose in _PURPOSES)
+        dense_down = sum(sums["down", purpose].dense_bytes for purpose in PURPOSES)
         metrics: dict[str, int | float] = {
             "round": round_,
             "bytes_up": replies.size_bytes,
@@ -512,7 +365,7 @@ class Ledger:
         setting : str
             What would change the mode; empty if nothing would.
         """
-        rows, overhead = dict(self._arrays), self._sent.copy()
+        rows, overhead = dict(self._breakdown.arrays), self._sent.copy()
         for (direction, *_), (size, _) in rows.items():
             overhead[direction] -= size
         for direction, size in overhead.items():
@@ -540,7 +393,7 @@ class Ledger:
         """Return the bytes sent in both directions: all, or those with one reason."""
         if reason is None:
             return self.bytes_of()
-        rows = self._arrays.items()
+        rows = self._breakdown.arrays.items()
         return sum(size for (*_, own, _), (size, _) in rows if own is reason)
 
     def count_values(self, direction: Direction) -> Counter[str]:
@@ -548,7 +401,7 @@ class Ledger:
 
         They are never compressed. Each key counts too, and a number takes 8 bytes.
         """
-        rows = self._values.items()
+        rows = self._breakdown.values.items()
         return Counter({key: size for (own, key), size in rows if own == direction})
 
     def count_traffic(self, direction: Direction) -> tuple[int, int]:
@@ -569,7 +422,7 @@ class Ledger:
     def count_message_bytes(self, direction: Direction) -> tuple[int, int]:
         """Return the bytes of whole messages: as sent, and with plain Flower."""
         sent, dense = self.count_traffic(direction)
-        envelopes = self._envelopes
+        envelopes = self._breakdown.envelopes
         return sent + envelopes[direction], dense + envelopes[f"plain {direction}"]
 
     def has_usable_reply(self) -> bool:
@@ -583,104 +436,20 @@ class Ledger:
 
     def summary(self) -> str:
         """Return one line with the traffic and the compression ratios of the run."""
-        up, plain_up = self.count_message_bytes("up")
-        down, plain_down = self.count_message_bytes("down")
+        up, down = map(self.count_message_bytes, DIRECTIONS)
         if self.totals and not self.has_usable_reply():
-            return (
-                f"Clients sent {format_size(up)} and received {format_size(down)}; no "
-                "reply was usable, so the run has no compression ratio"
-            )
-        overall = _format_ratio(up + down, plain_up + plain_down)
-        socket_up = sum(t.socket_up for t in self.totals.values())
-        socket_down = sum(t.socket_down for t in self.totals.values())
-        socket_up += self._without_entry["up"] + self._envelopes["network up"]
-        socket_down += self._without_entry["down"] + self._envelopes["network down"]
-        text = (
-            f"Clients sent {_format_traffic(up, plain_up)} and "
-            f"received {_format_traffic(down, plain_down)}; "
-            f"overall compression ratio {overall}. Estimated traffic including "
-            f"Flower's overhead: {format_size(socket_up)} up, "
-            f"{format_size(socket_down)} down"
+            return format_failed_summary(up[0], down[0])
+        return format_summary(up, down, self._estimate_network_traffic())
+
+    def _estimate_network_traffic(self) -> NetworkTraffic:
+        others, envelopes = self._breakdown.without_entry, self._breakdown.envelopes
+        up = sum(t.socket_up for t in self.totals.values())
+        down = sum(t.socket_down for t in self.totals.values())
+        plain = envelopes["plain network"]
+        if plain:  # unknown if the entries were added without their messages
+            plain += sum(self.count_traffic(d)[1] for d in DIRECTIONS)
+        return NetworkTraffic(
+            up + others["up"] + envelopes["network up"],
+            down + others["down"] + envelopes["network down"],
+            plain,
         )
-        network = socket_up + socket_down
-        plain_network = self._envelopes["plain network"]
-        if not plain_network:  # the entries were added without their messages
-            return text
-        plain_network += sum(self.count_traffic(d)[1] for d in _DIRECTIONS)
-        ratio = (plain_up + plain_down) / (up + down)
-        if plain_network / network < NOTABLE_NETWORK_SHARE * ratio:
-            text += (
-                f"; ratio on the network about {_format_ratio(network, plain_network)}"
-            )
-        return text
-
-
-def select_logged_metrics(
-    metrics: Mapping[str, Any], app_keys: Iterable[str] = ()
-) -> MetricRecord:
-    """Select the metrics of a round to log: the app's own, and the uplink bytes.
-
-    ``app_keys`` are those of `METRIC_KEYS` that hold values of the app. All metrics
-    remain available in the result and in `Ledger.rounds`.
-    """
-    omitted = METRIC_KEYS.difference(_LOGGED_KEYS, app_keys)
-    return rebuild_metrics(
-        metrics, {k: v for k, v in metrics.items() if k not in omitted}
-    )
-
-
-def rebuild_metrics(
-    original: Mapping[str, Any], values: dict[str, Any]
-) -> MetricRecord:
-    """Return values in the form of an app's metrics: a record, or else a plain dict.
-
-    Flower accepts a dict in place of a record, with values that a record would refuse.
-    """
-    if isinstance(original, MetricRecord):
-        return MetricRecord(values)
-    return cast(MetricRecord, values)
-
-
-def format_size(size: int) -> str:
-    """Format a number of bytes with three significant digits."""
-    if size < 1000:
-        return f"{size} B"
-    value, unit = size / 1000, "kB"
-    for larger in ("MB", "GB", "TB"):
-        if value < 999.5:
-            break
-        value, unit = value / 1000, larger
-    return f"{value:.{3 - len(str(int(value)))}f} {unit}"
-
-
-def _format_traffic(size: int, dense: int) -> str:
-    """Format the bytes of one direction, their uncompressed size and the ratio."""
-    ratio = _format_ratio(size, dense)
-    return f"{format_size(size)} instead of {format_size(dense)} ({ratio})"
-
-
-def _format_ratio(size: int, dense: int) -> str:
-    """Format a compression ratio; below 1x, compression has added bytes."""
-    ratio = dense / size if size else 1.0
-    if ratio >= 9.95:
-        return f"{ratio:.0f}x"
-    if ratio >= 0.95:
-        return f"{ratio:.1f}x"
-    return f"{ratio:.2f}x"
-
-
-#: All keys of `Ledger.round`, and those that the log shows.
-METRIC_KEYS = frozenset(
-    Ledger(moments={0: dict.fromkeys(_MOMENTS, 0)}, errors={0: (0.0, 1)}).round(0)
-)
-_LOGGED_KEYS = ("bytes_up", "bytes_up_dense")
-#: The keys that include a round's evaluation, and so grow after its aggregation.
-KEYS_WITH_EVALUATION = frozenset(
-    (
-        "bytes_up_evaluate",
-        "bytes_down_evaluate",
-        "bytes_down_dense",
-        "bytes_up_socket",
-        "bytes_down_socket",
-    )
-)

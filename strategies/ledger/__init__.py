@@ -1,0 +1,6 @@
+"""Accounting of communication cost: message sizes, and Flower's estimated overhead."""
+
+from .counting import Ledger
+from .rows import Direction, Entry, MessageContext, Purpose
+
+__all__ = ["Direction", "Entry", "Ledger", "MessageContext", "Purpose"]

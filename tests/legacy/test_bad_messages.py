@@ -88,7 +88,8 @@ def test_the_bad_replies_of_the_message_api_are_discarded(name, caplog):
     proxies[1].on_result = on_fit(change)
     initial = ndarrays_to_parameters([np.zeros(message_api.DIM, "f")])
     inner = Counting(num_clients=4, initial_parameters=initial, fraction_evaluate=0.0)
-    (model,), _ = train(strategy := Compressed(inner, LOSSLESS), proxies, 2)
+    strategy = Compressed(inner, LOSSLESS, max_norm=1000.0)
+    (model,), _ = train(strategy, proxies, 2)
     expected = message_api.fedavg_by_hand(2, [0, 2, 3])
     np.testing.assert_allclose(model, expected, rtol=1e-4)
     assert caplog.text.count("rejected the reply of partition-1") == 2

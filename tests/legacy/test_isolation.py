@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import logging
-from functools import wraps
 
 import numpy as np
 import pytest
 import torch
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.common import FitIns, ndarrays_to_parameters
-from flwr.server import Server, SimpleClientManager
 from flwr.serverapp.strategy import (
-    DifferentialPrivacyServerSideFixedClipping,
-    FedAdam,
     FedAvg,
 )
 
@@ -22,14 +18,14 @@ from fl_lowrank.downlink.delta import apply_delta
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.errors import SettingError
 from fl_lowrank.legacy import wire
-from fl_lowrank.strategies import Compressed, CompressedGrid, DiLoCo, FedBuff
+from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.payloads import layout_of
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.support import legacy_runs as legacy
 from tests.support.downlink_network import Network, measure_nmse, normal, train_model
 from tests.support.downlink_runs import broadcast_in, downlink_of, inner
-from tests.support.small_runs import Overriding, OwnLoop, app_of, record_of, train
+from tests.support.small_runs import app_of, record_of, train
 
 #: Two groups take turns, each with its own model. Client 5 first appears in round 4.
 GROUPS = {1: [0, 1, 2], 2: [3, 4], 3: [0, 1, 2], 4: [3, 4, 5], 5: [0, 1, 2]}
@@ -102,23 +98,23 @@ def run_legacy_api(received, **settings):
 
 
 @pytest.mark.parametrize("front_end", ["strategy", "grid", "legacy"])
-@pytest.mark.parametrize("replays", ["auto", True])
+@pytest.mark.parametrize("settings", [{}, {"replays": True}])
 @pytest.mark.ci
 def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
-    front_end, replays
+    front_end, settings
 ):
     received = [[] for _ in range(6)]
     if front_end == "legacy":
-        run_legacy_api(received, downlink=SPEC, replays=replays)
+        run_legacy_api(received, downlink=SPEC, **settings)
     else:
-        run_message_api(front_end, received, downlink=SPEC, replays=replays)
+        run_message_api(front_end, received, downlink=SPEC, **settings)
     assert all(received)
     nearest = min(
         measure_nmse(model, torch.from_numpy(get_model(2 if client < 3 else 1)))
         for client, broadcasts in enumerate(received)
         for model in decode_all(broadcasts)
     )
-    assert nearest > 1.0 if replays == "auto" else nearest < 0.01
+    assert nearest < 0.01 if settings else nearest > 1.0
 
 
 @pytest.mark.parametrize("replays", [False, True])
@@ -171,109 +167,39 @@ def test_a_resume_with_replays_does_not_replay_earlier_models(tmp_path):
     assert [len(network.messages[client].links) for client in "cd"] == [1, 1]
 
 
-class Configuring(FedAvg):
-    def configure_evaluate(self, *args):
-        return super().configure_evaluate(*args)
-
-
-class ConfiguringBuffer(FedBuff):
-    def configure_train(self, *args):
-        return super().configure_train(*args)
-
-
-class ConfiguringWrapper(Compressed):
-    def configure_train(self, *args):
-        return super().configure_train(*args)
-
-
-def patch_sampling(strategy):
-    method = strategy.configure_train
-    strategy.configure_train = wraps(method)(lambda *args: method(*args))
-    return strategy
-
-
-def clip(strategy):
-    return DifferentialPrivacyServerSideFixedClipping(strategy, 0.0, 1.0, 4)
-
-
 @pytest.mark.parametrize(
-    ("create", "expected"),
-    [
-        (lambda: Compressed(FedAvg()), True),
-        (lambda: Compressed(FedAdam()), True),
-        (lambda: Compressed(DiLoCo()), True),
-        (lambda: Compressed(Overriding()), True),
-        (lambda: Compressed(clip(FedAvg())), True),
-        (lambda: Compressed(FedBuff(2, 2)), True),
-        (lambda: Compressed(Configuring(), replays="on"), True),
-        (lambda: Compressed(FedAvg(), replays="false"), False),
-        (lambda: Compressed(Configuring()), False),
-        (lambda: Compressed(clip(Configuring())), False),
-        (lambda: Compressed(patch_sampling(FedAvg())), False),
-        (lambda: Compressed(OwnLoop()), False),
-        (lambda: Compressed(ConfiguringBuffer(2, 2)), False),
-        (lambda: ConfiguringWrapper(FedAvg()), False),
-    ],
+    ("settings", "expected"),
+    [({}, False), ({"replays": "on"}, True), ({"replays": "false"}, False)],
 )
 @pytest.mark.ci
-def test_replays_need_unmodified_sampling_or_a_declaration(create, expected):
-    strategy = create()
+def test_replays_need_a_declaration(settings, expected):
+    strategy = Compressed(FedAvg(), **settings)
     train(strategy)
     assert downlink_of(strategy).replays is expected
-
-
-@pytest.mark.parametrize(("replays", "expected"), [("auto", False), (True, True)])
-def test_only_declared_replays_outlast_sampling_by_the_app(replays, expected):
-    strategy = Compressed(inner(), downlink=SPEC, replays=replays)
-    grid = LoopbackGrid(app_of(lambda arrays, _: {"w": 1.01 * arrays["w"]}), 2)
-    result = train(strategy, grid=grid, arrays=record_of(w=get_model(1)))
-    assert downlink_of(strategy).replays
-    strategy.configure_train(3, result.arrays, ConfigRecord(), grid)
+    strategy = Compressed(legacy.fedavg(), **settings)
+    legacy.train(strategy, legacy.wrapped(), 2)
     assert downlink_of(strategy).replays is expected
-
-
-class CallingItself(legacy.Counting):
-    def aggregate_fit(self, server_round, results, failures):
-        proxy, result = results[0]
-        proxy.fit(FitIns(result.parameters, {}), None, server_round)
-        return super().aggregate_fit(server_round, results, failures)
 
 
 @pytest.mark.parametrize(
-    ("create", "options", "expected"),
-    [
-        (legacy.fedavg, {}, True),
-        (legacy.Counting, {}, True),
-        pytest.param(CallingItself, {}, False, id="calls a client itself"),
-        (legacy.fedavg, {"server_class": type("Own", (Server,), {})}, False),
-        (legacy.fedavg, {"manager": type("Own", (SimpleClientManager,), {})()}, False),
-    ],
+    ("value", "words"),
+    [("sometimes", "true or false"), ("auto", "replays=False or replays=True")],
 )
-@pytest.mark.quick_cases("calls a client itself")
-def test_legacy_replays_need_the_server_and_manager_of_flower(
-    create, options, expected
-):
-    strategy = Compressed(create())
-    legacy.train(strategy, legacy.wrapped(), 2, **options)
-    assert downlink_of(strategy).replays is expected
-
-
-@pytest.mark.ci
-def test_an_unclear_setting_is_refused():
-    with pytest.raises(SettingError, match="replays"):
-        Compressed(FedAvg(), replays="sometimes")
+def test_another_value_is_refused(value, words):
+    with pytest.raises(SettingError, match=words):
+        Compressed(FedAvg(), replays=value)
 
 
 @pytest.mark.parametrize(
     ("fraction", "replays", "count"),
-    [(0.8, "auto", 1), (0.8, False, 0), (1, "auto", 0)],
+    [(0.8, False, 1), (0.8, True, 0), (1, False, 0)],
 )
 @pytest.mark.ci
 def test_the_log_names_the_setting_if_encodings_are_many(
     fraction, replays, count, caplog
 ):
     app = app_of(lambda arrays, i: {"w": arrays["w"] + 0.01 * np.roll(arrays["w"], i)})
-    strategy = Compressed(patch_sampling(inner(fraction)), replays=replays)
+    strategy = Compressed(inner(fraction), replays=replays)
     with caplog.at_level(logging.INFO, "flwr"):
         train(
             strategy, app, num_nodes=20, num_rounds=8, arrays=record_of(w=get_model(1))

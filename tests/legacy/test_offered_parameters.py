@@ -23,7 +23,7 @@ from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.flower.internals import make_message
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.requests import HELLO, OFFERED_KEY, REQUEST_KEY, Request
+from fl_lowrank.wire.requests import HELLO, OFFERED_KEY, REQUEST_KEY
 from tests.support import small_runs
 from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_runs import (
@@ -34,7 +34,6 @@ from tests.support.legacy_runs import (
     initial_model,
     proxies_of,
     train,
-    wrapped,
 )
 from tests.support.small_runs import logged, quadratic_app
 
@@ -150,41 +149,17 @@ def test_the_method_is_not_called_without_a_compressed_downlink():
     assert sites[1].calls == ["fit"] * 2
 
 
-def register(client, **fields):
+def register(client):
     """Return the fingerprints that a client offers to a new run."""
     request = replace(
         REQUEST_TEMPLATE,
         purpose=HELLO,
         run_id=secrets.token_bytes(16),
         asks_initial_arrays=True,
-        **fields,
     )
     answer = client.get_properties(GetPropertiesIns({REQUEST_KEY: request.pack()}))
     assert "client-key" in answer.properties
     return answer.properties.get(OFFERED_KEY)
-
-
-@pytest.mark.ci
-def test_a_client_ignores_the_request_of_release_0_11():
-    site = Site(0)
-    assert not register(CompressedClient(site), asks_parameters=True)
-    assert not site.calls
-
-
-@pytest.mark.ci
-def test_the_server_does_not_make_the_request_of_release_0_11():
-    requests = []
-
-    def record(name, ins):
-        if name == "get_properties":
-            requests.append(Request.unpack(ins.config[REQUEST_KEY]))
-
-    proxies = wrapped()
-    proxies[0].on_instruction = record
-    train(create_strategy(), proxies, 1)
-    assert [(r.asks_initial_arrays, r.asks_parameters) for r in requests] == [
-        (True, False)
-    ]
 
 
 class InApp:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from flwr.app import Context, RecordDict
-from flwr.server import LegacyContext, ServerConfig, SimpleClientManager
+from flwr.server import SimpleClientManager
 from flwr.server.workflow import DefaultWorkflow
 from flwr.server.workflow.default_workflows import default_fit_workflow
 
@@ -15,11 +14,10 @@ from fl_lowrank.legacy import wire
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.support import legacy_runs as legacy
-from tests.support.downlink_runs import downlink_of
 from tests.support.fleet import WEIGHTS
 from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_programs import modded_app
-from tests.support.owners import Choosing, Logging, describe
+from tests.support.owners import describe
 
 pytestmark = pytest.mark.ci
 
@@ -57,14 +55,6 @@ def test_a_legacy_client_proves_its_reference_on_a_new_connection(tmp_path, case
         inner.initial_parameters = legacy.ndarrays_to_parameters([large])
     legacy.train(Compressed(inner, replays=False), [old], 2, manager=manager)
     assert received == ["first" if case == "other site" else "delta"]
-
-
-@pytest.mark.parametrize("kind", [Logging, Choosing])
-def test_a_grid_that_chooses_nodes_turns_replays_off(kind):
-    grid, strategy = kind(modded_app, 4), Compressed(legacy.fedavg())
-    context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
-    DefaultWorkflow()(grid, LegacyContext(context, ServerConfig(1), strategy))
-    assert downlink_of(strategy).replays == (kind is Logging)
 
 
 def test_calls_that_a_workflow_never_pulls_expire():

@@ -10,8 +10,9 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.defaults import PRESETS
+from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
-from tests.support.front_ends import FRONT_ENDS, draw_model, run_front_end, take_step
+from tests.support.front_ends import FRONT_ENDS, draw_model, run_front_end
 from tests.support.small_runs import logged, train
 
 MODEL = draw_model((72, 64), (64, 20))
@@ -92,11 +93,9 @@ def test_a_preset_replaces_only_auto_in_a_reused_uplink(written):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
-def test_personal_arrays_without_an_uplink_give_a_warning(front_end):
-    with logged() as lines:
-        outcome = run_front_end(front_end, MODEL, uplink=None, personal=1)
-    assert has_head(outcome, take_step(take_step(MODEL)))
-    assert sum("personal= has no effect" in line for line in lines) == 1
+def test_personal_arrays_without_an_uplink_are_refused(front_end):
+    with pytest.raises(SettingError, match="uplink=None"):
+        run_front_end(front_end, MODEL, uplink=None, personal=1)
 
 
 @pytest.mark.parametrize(

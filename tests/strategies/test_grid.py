@@ -241,7 +241,7 @@ def test_first_update_norms_are_compared_with_each_other() -> None:
         reply.content["arrays"]["w"] = Array(np.full(DIM, 1e9, np.float32))
 
     app = quadratic_app([CompressionMod(), changing(explode, 0)])
-    grid = CompressedGrid(LoopbackGrid(app, NUM_NODES), "identity()")
+    grid = CompressedGrid(LoopbackGrid(app, NUM_NODES), "identity()", max_norm=1000.0)
     found = custom_loop(grid, 1)
     np.testing.assert_allclose(found, fedavg_by_hand(1, [1, 2, 3]), rtol=1e-4)
     assert grid.ledger.round(1)["dropped"] == 1

@@ -19,7 +19,6 @@ from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.errors import SettingError
 from fl_lowrank.feedback import EF, Plain
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.protocol_versions import NEWEST_FORMATS
 from fl_lowrank.research.moments import MomentsMessage
 from fl_lowrank.research.moments.settings import COMPACT
 from fl_lowrank.rng import stream
@@ -29,7 +28,6 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.faults import RandomFaults
 from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.support import moments_runs as federation
-from tests.support.older_clients import FirstRelease
 from tests.support.small_runs import (
     Overriding,
     changing,
@@ -342,7 +340,7 @@ def test_moments_work_combined_with_other_features() -> None:
 
 @pytest.mark.slow
 def test_updates_are_kept_when_moments_are_unusable() -> None:
-    """The moments are corrupted, far too large, or unsupported by the client."""
+    """The moments are corrupted, or far too large."""
 
     def truncate(reply: Message) -> None:
         data = reply.content["moments"][REQUEST_KEY]
@@ -361,9 +359,6 @@ def test_updates_are_kept_when_moments_are_unusable() -> None:
     assert sum("partition-1" in line for line in discarded) == 2
     assert sum("partition-2" in line for line in discarded) == 2
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [4, 4]
-    with logged() as lines:
-        federation.run(make_strategy(moments=True), federation.app([FirstRelease()]))
-    assert sum("cannot exchange moments" in line for line in lines) == 1
 
 
 def replace_data(array: Array, data: bytes) -> Array:
@@ -387,25 +382,17 @@ def test_moments_of_small_adapters_cost_fewer_bytes_than_the_adapters() -> None:
         first = stream(11, i).normal(4, 64)
         tensors |= moments(str(i), first, first.square() + 0.1, 3.0)
     adapters = 24 * 256 * 4
-    new, old = COMPACT, COMPACT.for_old_clients()
-    assert old == Moments()
+    compact, wide = COMPACT, Moments()
     sizes = [
         len(ModelCodec(text).encode(tensors, {}, stream(12))[0])
-        for text in (new.up(1), new.down(1), old.up(1), old.down(1))
+        for text in (compact.up(1), compact.down(1), wide.up(1), wide.down(1))
     ]
     assert sizes[0] < 0.15 * adapters, sizes
     assert sizes[1] < 0.2 * adapters, sizes
     assert min(sizes[2:]) > adapters, sizes
 
 
-@pytest.mark.parametrize(
-    ("version", "supported"), [(2, None), (3, Moments()), (4, COMPACT)]
-)
-@pytest.mark.quick_cases("2-None")
-def test_moment_requests_match_the_clients_protocol_version(
-    version: int, supported: Moments | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("fl_lowrank.clients.request_mod.NEWEST", version)
+def test_moments_are_requested_in_the_compact_form() -> None:
     grid, specs = LoopbackGrid(federation.app(), 4), set()
 
     def record_call(message: Message) -> None:
@@ -413,9 +400,8 @@ def test_moment_requests_match_the_clients_protocol_version(
             sent = MomentsMessage.unpack(record[REQUEST_KEY].data)
             request = Request.unpack(sent.request)
             specs.add(request.codec)
-            assert request.protocol_version == NEWEST_FORMATS  # as for models
 
     grid.on_request = record_call
     result = federation.run(make_strategy(moments=True), grid=grid, num_rounds=1)
     assert result.arrays
-    assert specs == (set() if supported is None else {supported.up(1)})
+    assert specs == {COMPACT.up(1)}

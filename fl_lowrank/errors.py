@@ -11,6 +11,7 @@
     │   └── MissingPackageError    an optional dependency is not installed
     ├── InputError          a tensor that cannot be compressed (NaN, dtype, shape)
     └── ProtocolError       client and server are out of sync
+        └── DivergenceError    NaN, infinite or huge values; also an InputError
 
 Most messages begin with the setting or component concerned, and state what was expected
 and what was found. Where the remedy does not follow from that, they also suggest one.
@@ -92,6 +93,13 @@ class InputError(CompressionError):
 
 class ProtocolError(CompressionError):
     """A message does not match the protocol state of its receiver."""
+
+
+class DivergenceError(InputError, ProtocolError):
+    """Values are NaN, infinite or huge: a client cannot send them, or a server refuses.
+
+    The cause is the app's training, so such an error never ends a federated run.
+    """
 
 
 def require_kind(who: str, value: object, kind: type, example: str) -> None:

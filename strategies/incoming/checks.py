@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl_lowrank.errors import WireError
+from fl_lowrank.errors import DivergenceError, WireError
 from fl_lowrank.model.corrections import Correction
 from fl_lowrank.sampling import Arrays
 
@@ -65,7 +65,9 @@ def check_correction(name: str, correction: Correction, *, is_delta: bool) -> No
         raise WireError(msg)
 
 
-def find_diverged(found: Sequence[frozenset[str]]) -> Iterator[tuple[int, WireError]]:
+def find_diverged(
+    found: Sequence[frozenset[str]],
+) -> Iterator[tuple[int, DivergenceError]]:
     """Yield the replies with a degenerate array that most replies do not have."""
     counts = Counter(name for names in found for name in names)
     most = max(len(found) / 2, 1)
@@ -75,7 +77,7 @@ def find_diverged(found: Sequence[frozenset[str]]) -> Iterator[tuple[int, WireEr
                 f"array {strange[0]!r}: finite values have become NaN, infinite or "
                 "larger than 1e18; check whether the client's training has diverged"
             )
-            yield i, WireError(msg)
+            yield i, DivergenceError(msg)
 
 
 def find_minority(

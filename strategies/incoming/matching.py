@@ -19,6 +19,7 @@ from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.types import Tensors
+from fl_lowrank.wire.keys import DIVERGED_KEY
 from fl_lowrank.wire.payloads import Layout
 from fl_lowrank.wire.requests import REFUSAL_KEY, STYPE, TRAIN, Request
 
@@ -43,6 +44,19 @@ _UNANSWERED = (
     ErrorCode.NODE_UNAVAILABLE,
     ErrorCode.CLIENT_APP_CRASHED,
 )
+
+
+class OwnFailure(Error):
+    """An error of fl-lowrank itself: a refused request, or an unreadable reply.
+
+    The error code cannot tell, because Flower's mods and the app's use the same one.
+    """
+
+    def __eq__(self, other: object) -> bool:
+        """Compare as any other error, since strategies receive both kinds."""
+        return isinstance(other, Error) and vars(self) == vars(other)
+
+    __hash__ = Error.__hash__
 
 
 class RequestState(Enum):
@@ -120,6 +134,8 @@ class PendingRequest(MessageContext):
         as it was before.
     keep_until : float
         The Unix time until which the SuperLink may keep the message for a late client.
+    has_own_ttl : bool
+        Whether the app has limited the message's time-to-live itself.
     """
 
     sent: SentModel
@@ -132,6 +148,7 @@ class PendingRequest(MessageContext):
     state: RequestState = RequestState.AWAITED
     client_copy: Tensors | None = None
     keep_until: float = 0.0
+    has_own_ttl: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -212,7 +229,7 @@ def refusal_to_error(reply: Message) -> Message:
         return reply
     for record in reply.content.config_records.values():
         if isinstance(reason := record.get(REFUSAL_KEY), str):
-            return error_reply(reply, reason)
+            return error_reply(reply, reason, is_own=DIVERGED_KEY not in record)
     return reply
 
 
@@ -273,9 +290,9 @@ def renew_message(first: Metadata, content: RecordDict, now: float) -> Message |
     )
 
 
-def error_reply(reply: Message, reason: str) -> Message:
-    """Return an error message that replaces a reply."""
-    error = Error(ErrorCode.MOD_FAILED_PRECONDITION, reason)
+def error_reply(reply: Message, reason: str, *, is_own: bool = False) -> Message:
+    """Return an error message that replaces a reply; ``is_own`` marks `OwnFailure`."""
+    error = (OwnFailure if is_own else Error)(ErrorCode.MOD_FAILED_PRECONDITION, reason)
     return make_message(metadata=reply.metadata, error=error)
 
 

@@ -271,7 +271,6 @@ def run_versions(
         plan.grid.begin(progress.arrays)
     queues = NodeQueues(plan.grid, plan.timeout)
     result = progress.result
-    result.arrays = progress.arrays
     if progress.round == 0:  # not a resumed run
         plan.evaluate(progress)
     last_version = max(plan.rounds_left(progress), default=progress.round)

@@ -15,6 +15,7 @@ from flwr.serverapp import Grid
 
 from ..incoming.matching import renew_message, restore_first_ids
 from ..nodes.waiting import ForwardingGrid, read_clock, read_message_ids
+from .messages import rebuild_refused
 from .run import Run
 
 
@@ -86,7 +87,7 @@ class ResendingGrid(ForwardingGrid):
         by_id = {reply.metadata.reply_to_message_id: reply for reply in replies}
         again = {}
         with self._server_run.lock:
-            for sent, content in self._server_run.rebuild_refused(replies):
+            for sent, content in rebuild_refused(self._server_run, replies):
                 if message := renew_message(sent.metadata, content, read_clock(self)):
                     sent.last_metadata = message.metadata
                     again[sent.id] = message, by_id[sent.id]

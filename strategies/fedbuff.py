@@ -28,6 +28,7 @@ from fl_lowrank.parsing import values
 
 from .aggregation.patience import Patience
 from .checkpoint.progress import TrainingProgress
+from .incoming.withheld import is_withheld_id
 from .reporting.round_metrics import rebuild_metrics
 from .running.asynchronous import run_versions
 from .running.loop import EvaluateFn, RunArguments, ShouldStop
@@ -204,6 +205,8 @@ class FedBuff(FedAvg):
                 node = job.message.metadata.dst_node_id
                 text = "%s: no usable update from node %s: %s"
                 log(WARNING, text, type(self).__name__, node, reason)
+            if is_withheld_id(request):
+                continue  # no client has received this job, so none has failed
             errors = [reply] if reply.has_error() else []
             self._patience.record_outcome(
                 usable=not reason, answered=True, errors=errors

@@ -29,6 +29,7 @@ from fl_lowrank.flower.internals import is_deployed, log
 
 from ..checkpoint.progress import TrainingProgress
 from ..grid import CompressedGrid
+from ..incoming.withheld import is_withheld_id
 from ..ledger import Purpose
 from ..nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
 from ..nodes.waiting import (
@@ -154,7 +155,8 @@ class NodeQueues:
         The pairs include those that `poll_meanwhile` finds during the iteration.
         """
         self._poll()
-        if self._answered:
+        # A withheld message is answered at once, and so would the next one be.
+        if any(not is_withheld_id(m.metadata.message_id) for m, _ in self._answered):
             self._poll_seconds = MIN_POLL_SECONDS
         else:
             safe_pause = max(self._poll_by - read_clock(self.grid), 0.0)

@@ -33,7 +33,7 @@ from ..flower.internals import (
     owner_of,
 )
 from ..flower.npy import read_array
-from ..wire.requests import MASKING_KEY, REFUSAL_KEY, REQUEST_KEY, STYPE
+from ..wire.requests import MASKING_KEY, REFUSAL_KEY, REQUEST_KEY, STYPE, Request
 from . import masked, wire
 from .arrays import to_record, to_tensors
 from .windows import Plan
@@ -42,6 +42,11 @@ from .windows import Plan
 _OK, _FAILED = 0, {"fit": 3, "evaluate": 4}
 #: Modules of Flower's mods that read the model in a legacy message.
 _READS_MODEL = re.compile(r"flwr\.(compat\.)?client\.mod\..*(dp_mod|secagg)")
+_UNREADABLE = (
+    "expected a result in which the arrays of personal= can be identified, found "
+    "parameters that are no NumPy arrays, so nothing was sent; return all arrays as "
+    "ndarrays_to_parameters(arrays), in the received order"
+)
 
 
 def serve(
@@ -176,7 +181,22 @@ def _serve_request(
             results[-1].content[f"{res}.parameters"] = _unnamed(
                 to_tensors(record), STYPE
             )
+            return results[-1]
+    if Request.unpack(request).personal:
+        return _withhold_parameters(task, message, results[-1])
     return results[-1]
+
+
+def _withhold_parameters(task: str, message: Message, result: Message) -> Message:
+    """Keep back parameters that the mod has not read, as some may be personal."""
+    content, key = result.content, f"{task}res.parameters"
+    if key not in content or not any(to_tensors(content.array_records[key])):
+        return result
+    if content.config_records[f"{task}res.status"]["code"] != _OK:
+        content[key] = ArrayRecord()
+        return result
+    log(WARNING, "CompressionMod: %s", _UNREADABLE)
+    return _reject(task, message, _UNREADABLE)
 
 
 def _read_plan(content: RecordDict) -> Plan | None:

@@ -17,7 +17,6 @@ UNKNOWN_SOURCE = " (reply)"
 
 _NEARER = 4.0  # required ratio of squared distances, to decide what an array is near to
 _SOMEWHAT_NEARER = 1.2  # above the sampling error of that ratio
-_FAR_NEARER = 16.0  # that ratio where no variance is explained, as near a constant
 _MIN_CORRELATION = 0.5  # of an array with the one that it has grown from
 _PRODUCT_ERROR = 1e-12  # bounds the relative rounding error of a product of samples
 _MIN_ENTRIES = 8  # smaller arrays are not matched with others
@@ -164,56 +163,6 @@ def find_sources_in_subset(
         if len(shape) > 1 and len(unused.get(shape, ())) == len(names)
         for name, source in zip(names, unused[shape], strict=True)
     }
-
-
-def find_misplaced(
-    received: Samples,
-    returned: Samples,
-    places: Mapping[str, str],
-    wanted: Collection[str],
-) -> tuple[str, str] | None:
-    """Find an array that seems to be a ``wanted`` one in another's place; return both.
-
-    ``places`` has the received array that each returned one is taken for. A misplaced
-    array is far nearer to the wanted array, which is either missing or exchanged with
-    it. Unlike `find_sources`, this also notices arrays that start as constants.
-    """
-    holders = {place: name for name, place in places.items() if name in returned}
-    old = {
-        name: received[place]
-        for place, name in holders.items()
-        if place in received and received[place].shape == returned[name].shape
-    }
-    suspects = dict[str, str]()
-    groups = _group_by_shape({n: x for n, x in received.items() if n in wanted})
-    for shape, names in _group_by_shape(old).items():
-        others = groups.get(shape, [])[:_MAX_SAME_SHAPE]
-        if not others or math.prod(shape) < _MIN_ENTRIES:
-            continue
-        rows = np.stack([received[other].entries for other in others])
-        for name in names:
-            if places[name] in wanted or is_related(old[name], returned[name]):
-                continue
-            own, x = old[name].entries, returned[name].entries
-            for i in np.flatnonzero(
-                _FAR_NEARER * _measure_rows(rows, x) < _square(x - own)
-            ):
-                holder = holders.get(others[i])
-                stays_positive = own.min() > 0.0 and x.min() > 0.0
-                if holder is None and stays_positive and rows[i].min() <= 0.0:
-                    continue  # a variance that has fallen towards an omitted bias
-                if holder in old:
-                    y = returned[holder].entries
-                    if _FAR_NEARER * _square(y - own) >= _square(y - rows[i]):
-                        continue
-                suspects.setdefault(name, others[i])
-    if not suspects:
-        return None
-    # In a reply of deltas, all arrays are near those that start at zero.
-    rest = {n: returned[n] for n in old if n not in suspects and len(old[n].shape) > 1}
-    num_delta_entries = sum(rest[name].size for name in find_deltas(old, rest))
-    has_deltas = 2 * num_delta_entries > sum(x.size for x in rest.values())
-    return None if has_deltas else next(iter(suspects.items()))
 
 
 def name_by_source(

@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor
 
-from ..errors import InputError, SettingError, WireError
+from ..errors import DivergenceError, SettingError, WireError
 from ..numerics.entries import allocate, largest_magnitude, working_dtype
 from ..numerics.partial_sums import Addend, Dense, Factors, LowRankPlusSparse, add_all
 from ..rng import Rng
@@ -157,13 +157,13 @@ def check_scaling_overflow(who: str, x: Tensor, factor: float) -> None:
 def check_peak_overflow(
     who: str, peak: float, dtype: torch.dtype, factor: float
 ) -> None:
-    """Raise `InputError` if ``peak * factor`` would overflow ``dtype``."""
+    """Raise `DivergenceError` if ``peak * factor`` would overflow ``dtype``."""
     if peak * factor > torch.finfo(dtype).max:
         msg = (
             f"{who}: entries up to {peak:.3g} times {factor:.3g} would overflow "
             f"{dtype}; scale the tensor down or use a wider dtype"
         )
-        raise InputError(msg)
+        raise DivergenceError(msg)
 
 
 def cast_if_finite(values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -13,7 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from ..errors import InputError, SettingError
+from ..errors import DivergenceError, SettingError
 from ..numerics.entries import require_real
 from ..types import Exact, Guarantee, NoGuarantee, Shape, Unbiased, weakest
 from ..types import Tensors as Tensors
@@ -310,7 +310,7 @@ class EF(Feedback):
         return replace(self, ahead=_AHEAD) if self.ahead is None else self
 
     def _stored(self, x: Tensor) -> Tensor:
-        """Round to the storage dtype; raise `InputError` on overflow."""
+        """Round to the storage dtype; raise `DivergenceError` on overflow."""
         require_real("ef with precision=", x.dtype)
         stored = x.to(_PRECISIONS[str(self.precision)])
         if bool(stored.isinf().any()):
@@ -320,7 +320,7 @@ class EF(Feedback):
                 "hold; unless training has diverged, use precision=bfloat16, or omit "
                 "precision"
             )
-            raise InputError(msg)
+            raise DivergenceError(msg)
         return stored
 
 

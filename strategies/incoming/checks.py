@@ -49,20 +49,17 @@ def _are_within(x: NDArray[Any], limit: float) -> NDArray[np.bool_]:
 
 
 def check_correction(name: str, correction: Correction, *, is_delta: bool) -> None:
-    """Raise `WireError` unless a reply's correction sets plausible variances."""
+    """Raise `CompressionError` unless a reply's correction sets plausible variances."""
     values, updates = correction.values, correction.updates
-    is_valid = abs(values) <= _MAX_PLAUSIBLE
-    if not is_delta:  # a variance is positive, but its change need not be
-        is_valid &= values > 0.0
-    is_plausible = (
-        len(updates) == len(values) and (abs(updates) <= _MAX_PLAUSIBLE).all()
+    msg = (
+        f"array {name!r}: expected corrections between 0 and 1e18, each with the "
+        "update that it replaces"
     )
-    if not (is_plausible and is_valid.all()):
-        msg = (
-            f"array {name!r}: expected corrections between 0 and 1e18, each with the "
-            "update that it replaces"
-        )
+    # A variance is positive, but its change need not be.
+    if len(updates) != len(values) or not (is_delta or (values > 0.0).all()):
         raise WireError(msg)
+    if not all((abs(x) <= _MAX_PLAUSIBLE).all() for x in (values, updates)):
+        raise DivergenceError(msg)
 
 
 def find_diverged(

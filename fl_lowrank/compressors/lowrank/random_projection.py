@@ -33,7 +33,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...errors import InputError
+from ...errors import DivergenceError
 from ...numerics.entries import normalised
 from ...rng import Rng
 from ...types import (
@@ -174,7 +174,7 @@ class LowRankUnbiased(Ranked):
                 f"which would overflow {x.dtype}; scale the tensor down or use a "
                 "wider dtype"
             )
-            raise InputError(msg)
+            raise DivergenceError(msg)
 
     @staticmethod
     def decode(payload: Payload) -> Tensor:

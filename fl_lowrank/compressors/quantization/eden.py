@@ -57,7 +57,7 @@ from typing import ClassVar, NamedTuple
 import torch
 from torch import Tensor
 
-from ...errors import InputError, SettingError
+from ...errors import DivergenceError, SettingError
 from ...numerics.entries import cache_sized_slices, normalised, working_dtype
 from ...numerics.hadamard import rotate, rotate_back, window_length
 from ...numerics.lloyd_max import normal_levels
@@ -156,7 +156,7 @@ class RotatedQuantizer(Compressor):
                 f"{self.name}: entries up to {peak:.3g} need a scale that overflows "
                 "float64; scale the tensor down"
             )
-            raise InputError(msg)
+            raise DivergenceError(msg)
         return make_payload(x, shared.key, levels, symbols, scales), state
 
     @staticmethod

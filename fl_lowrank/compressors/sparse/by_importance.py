@@ -45,7 +45,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from ...errors import InputError, SettingError
+from ...errors import DivergenceError, InputError, SettingError
 from ...numerics.entries import largest, true_indices
 from ...rng import Rng
 from ...types import (
@@ -134,7 +134,7 @@ class ByImportance(Keep):
                 f"of up to {float(factors.max()):.3g} would overflow {x.dtype}; scale "
                 "the tensor down or use a wider dtype"
             )
-            raise InputError(msg)
+            raise DivergenceError(msg)
         age = (before["age"] + 1.0) % self.refresh
         after = {"weights": before["weights"], "age": age}
         return sparse_payload(x, indices, values), after

@@ -3,6 +3,9 @@
 Only missing runs are measured: those that ``docs/results`` lacks, or holds with another
 precision policy than today's. An interrupted command therefore continues where it
 stopped. The command also records new and renamed constants, which outdate no run.
+
+A benchmark that is not named keeps the runs of an earlier release, and its table names
+that release.
 """
 
 from __future__ import annotations
@@ -28,8 +31,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     add("--renew", action="store_true", help="discard the stored runs first")
     add("--jobs", type=int, default=2, help="runs at a time (default: %(default)s)")
+    add("--pages", action="store_true", help="only regenerate tables and pictures")
     options = parser.parse_args(arguments)
-    names = options.names or list(BENCHMARKS)
+    names = [] if options.pages else options.names or list(BENCHMARKS)
     if unknown := [name for name in names if name not in BENCHMARKS]:
         parser.error(f"expected one of {', '.join(BENCHMARKS)}, found {unknown[0]!r}")
     if options.renew:
@@ -40,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     measure_missing(alone, 1)
     for name in names:
         load_results(name).save()
-    if missing := [name for name in BENCHMARKS if load_results(name).list_missing()]:
+    if missing := [name for name in BENCHMARKS if not load_results(name).is_complete]:
         print(f"To update the manual, also run: {parser.prog} {' '.join(missing)}")
         return 1
     write_pages()

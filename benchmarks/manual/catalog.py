@@ -53,5 +53,5 @@ BENCHMARKS = {
 
 
 def load_results(name: str, folder: Path = FOLDER) -> Results:
-    """Return the stored runs of a benchmark that are still valid."""
+    """Return the stored runs of a benchmark."""
     return Results(folder / f"{name}.json", BENCHMARKS[name])

@@ -55,13 +55,16 @@ def _describe_slow_links(runs: Results) -> Iterator[list[str]]:
     for name, up, down in deployment.LINKS:
         model = _link(deployment.MODEL_TITLES[name], "slow-links")
         link = f"{up} Mbit/s" if up == down else f"{up} Mbit/s up, {down} down"
+        # Like is compared with like if plain Flower has run only its first round.
+        is_first = runs.average("num_rounds", mbit_up=up, compressed=False) == 1
         (plain, *plain_sizes), (compressed, *sizes) = (
-            deployment.read_round(runs, up, compressed=x) for x in (False, True)
+            deployment.read_round(runs, up, compressed=x, is_first=is_first)
+            for x in (False, True)
         )
         ratio = sum(plain_sizes) / sum(sizes)
         saving, seconds = _format_deployed(ratio, plain, compressed)
-        if runs.average("num_rounds", mbit_up=up, compressed=False) == 1:
-            seconds += " (a first round)"
+        if is_first:
+            seconds += " (first rounds)"
         yield [model, "2", link, saving, seconds]
 
 

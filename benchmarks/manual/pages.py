@@ -37,7 +37,8 @@ def fill_blocks(text: str) -> str:
         table = BENCHMARKS[name].tabulate(results[name])
         minutes = results[name].count_minutes()
         command = f"`python -m benchmarks {name} --renew`"
-        return f"{table}\nCommand: {command} (runs of {minutes:.0f} min in total).\n"
+        runs = f"release {results[name].release}; runs of {minutes:.0f} min in total"
+        return f"{table}\nCommand: {command} ({runs}).\n"
 
     return _BLOCK.sub(lambda found: found[1] + generate(found[2]), text)
 

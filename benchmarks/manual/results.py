@@ -10,6 +10,7 @@ from statistics import fmean
 from typing import Any, TypeAlias
 
 from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.runtime.version import VERSION
 
 from .policy import (
     Policy,
@@ -22,6 +23,8 @@ from .policy import (
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "results"
+#: The release without its patch number, which changes no default.
+RELEASE = VERSION.rpartition(".")[0]
 #: The seeds that are reported. Defaults and baselines are tuned on seeds below 100.
 SEEDS = range(100, 105)
 TIMES = "\N{MULTIPLICATION SIGN}"
@@ -52,7 +55,11 @@ class Benchmark:
 
 
 class Results:
-    """The stored runs of a benchmark whose policy is still the one that they record."""
+    """The stored runs of a benchmark.
+
+    A run is *outdated* if today's policy differs from the one that the file records. It
+    stays readable until the file is written again, since the manual names its release.
+    """
 
     def __init__(self, path: Path, benchmark: Benchmark) -> None:
         self._path, self._wanted = path, benchmark.runs
@@ -61,11 +68,17 @@ class Results:
         stored = json.loads(path.read_text("utf-8")) if path.is_file() else {}
         #: The values that the file records.
         self.recorded: Policy = stored.get("policy", {})
+        #: The release that has measured the newest run.
+        self.release: str = stored.get("release", RELEASE)
         self._runs = [
+            x for x in stored.get("runs", ()) if x["settings"] in self._wanted
+        ]
+
+    def _list_current_runs(self) -> list[dict[str, Any]]:
+        return [
             run
-            for run in stored.get("runs", ())
-            if run["settings"] in self._wanted
-            and not list_changes(self.recorded, self._resolve_policy(run["settings"]))
+            for run in self._runs
+            if not list_changes(self.recorded, self._resolve_policy(run["settings"]))
         ]
 
     def _resolve_policy(self, settings: Settings) -> Policy:
@@ -83,24 +96,37 @@ class Results:
         return merge_policies(map(self._resolve_policy, self._wanted))
 
     def list_missing(self) -> list[Settings]:
-        """Return the settings of the runs that have yet to be measured."""
-        measured = [run["settings"] for run in self._runs]
+        """Return the settings of the runs that are outdated, or were never measured."""
+        measured = [run["settings"] for run in self._list_current_runs()]
         return [settings for settings in self._wanted if settings not in measured]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all runs are stored, with today's policy or an earlier release's."""
+        if self.release == RELEASE:
+            return not self.list_missing()
+        return len(self._runs) == len(self._wanted)
 
     def add(self, settings: Settings, figures: Figures, minutes: float) -> None:
         """Add a run, and rewrite the file."""
         short = {name: float(f"{value:.6g}") for name, value in figures.items()}
         run = {"settings": settings, "figures": short, "minutes": round(minutes, 2)}
-        self._runs.append(run)
-        self.save()
+        self.release = RELEASE
+        self._write([*self._list_current_runs(), run])
 
     def save(self) -> None:
         """Write the valid runs with today's policy, which may have new constants."""
-        self._runs.sort(key=lambda run: self._wanted.index(run["settings"]))
+        self._write(self._list_current_runs())
+
+    def _write(self, runs: Iterable[dict[str, Any]]) -> None:
+        self._runs = sorted(runs, key=lambda run: self._wanted.index(run["settings"]))
         self.recorded = self.policy
         groups = (f"{json.dumps(x)}: {json.dumps(y)}" for x, y in self.recorded.items())
         head, rows = ",\n".join(groups), ",\n".join(map(json.dumps, self._runs))
-        text = f'{{"policy": {{\n{head}\n}},\n"runs": [\n{rows}\n]}}\n'
+        text = (
+            f'{{"release": "{self.release}",\n'
+            f'"policy": {{\n{head}\n}},\n"runs": [\n{rows}\n]}}\n'
+        )
         new = self._path.with_suffix(".new")
         new.write_text(text, "utf-8", newline="\n")
         new.replace(self._path)

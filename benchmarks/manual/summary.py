@@ -253,6 +253,12 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
     )
 
 
+def summarize_releases(results: Mapping[str, Results]) -> str:
+    """Return the README's sentence on the releases that the figures come from."""
+    releases = " or ".join(sorted({runs.release for runs in results.values()}))
+    return f"Each linked table names the release that it measured: {releases}.\n"
+
+
 def summarize_families(results: Mapping[str, Results]) -> str:
     """Return the README's table of the three families and top-k."""
     return families_long.tabulate_highlights(results["families-long"])
@@ -368,6 +374,7 @@ SUMMARIES = {
     "family-highlights": summarize_families,
     "default-highlights": summarize_default,
     "typical-saving": summarize_typical_saving,
+    "releases": summarize_releases,
     "round-times": summarize_round_times,
     "slow-client": slow_client.tabulate,
     "main-costs": summarize_main_costs,

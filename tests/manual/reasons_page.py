@@ -56,7 +56,7 @@ _SECTIONS = (
 def _format_row(reason: Reason) -> str:
     rule = reason.rule
     name = f"`{reason}`"
-    if rule.up and not (rule.down or rule.is_shared):
+    if rule.up and not rule.down:
         name += " (uplink)"
     if rule.down and not rule.up:
         name += " (downlink)"

@@ -161,7 +161,7 @@ def test_the_log_reports_a_deleted_state_folder(caplog, tmp_path):
     assert "partition-0 keeps losing its state between messages" in caplog.text
 
 
-def test_client_side_clipping_logs_its_defaults(caplog):
+def test_client_side_clipping_needs_no_setting():
     names = vars(flower_strategies) | {
         "Compressed": Compressed,
         "FedAvg": create_fedavg,
@@ -170,8 +170,8 @@ def test_client_side_clipping_logs_its_defaults(caplog):
         "strategy"
     ]
     federate(strategy, mods=[CompressionMod(), fixedclipping_mod])
-    assert_quoted("how-to/privacy.md", "relies on client-side clipping", caplog.text)
-    assert strategy.ledger.compute_ratio("up") == pytest.approx(3.0, abs=0.3)
+    assert str(strategy.feedback) == str(Compressed(create_fedavg()).feedback)
+    assert strategy.ledger.compute_ratio("up") > 10
 
 
 def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
@@ -179,7 +179,8 @@ def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
         update = torch.randn_like(weight)
         return weight + update / update.norm()
 
-    federate(Compressed(create_fedavg(), seed=0), take_clipped_step)
+    strategy = Compressed(create_fedavg(), uplink="topk(fraction=0.1)", seed=0)
+    federate(strategy, take_clipped_step)
     assert_quoted("how-to/privacy.md", "the same norm", caplog.text)
 
 

@@ -1,4 +1,4 @@
-"""The manual's figures come from stored runs with today's policy."""
+"""The manual's figures come from stored runs, whose release it names."""
 
 from __future__ import annotations
 
@@ -11,19 +11,24 @@ from benchmarks import __main__ as command
 from benchmarks.manual import pages, picture, training
 from benchmarks.manual.catalog import BENCHMARKS, load_results
 from benchmarks.manual.policy import list_changes, merge_policies
-from benchmarks.manual.results import FOLDER, Benchmark, Results, pair_runs
+from benchmarks.manual.results import FOLDER, RELEASE, Benchmark, Results, pair_runs
 
 ADVICE = "run python -m benchmarks"
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)
-def test_all_runs_were_measured_with_todays_policy(name: str) -> None:
+def test_all_runs_have_the_policy_of_the_release_that_their_table_names(
+    name: str,
+) -> None:
     results = load_results(name)
-    changes = list_changes(results.recorded, results.policy)
-    assert not results.list_missing(), "; ".join([*changes, f"{ADVICE} {name}"])
-    # A constant that has been renamed or moved would no longer be guarded.
+    assert results.is_complete, "; ".join(
+        [*list_changes(results.recorded, results.policy), f"{ADVICE} {name}"]
+    )
     assert "Compressed" in results.recorded, f"{ADVICE} {name}"
-    assert merge_policies([results.recorded, results.policy]) == results.policy, ADVICE
+    if results.release == RELEASE:
+        # A constant that has been renamed or moved would no longer be guarded.
+        policy = results.policy
+        assert merge_policies([results.recorded, policy]) == policy, ADVICE
 
 
 def test_every_file_belongs_to_a_benchmark_that_the_manual_shows() -> None:
@@ -57,6 +62,26 @@ def test_runs_are_paired_whatever_order_they_end_in(tmp_path: Path) -> None:
     assert results.subtract_plain("up") == [-90.0, -270.0]
     assert (results.compute_ratio("up"), results.count_minutes()) == (10.0, 2.0)
     assert Results(path, Benchmark(dict, runs[:2], str)).select("up") == [100.0, 10.0]
+
+
+def test_runs_of_an_earlier_release_stay_until_one_is_measured_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, runs = tmp_path / "runs.json", [{"seed": 0}, {"seed": 1}]
+    benchmark = Benchmark(dict, runs, str)
+    for run in runs:
+        Results(path, benchmark).add(run, {"up": 1.0}, 0.5)
+    monkeypatch.setattr("fl_lowrank.downlink.precision.START_NMSE", 0.5)
+    assert not Results(path, benchmark).is_complete
+    path.write_text(path.read_text("utf-8").replace(f'"{RELEASE}"', '"0.1"'), "utf-8")
+    results = Results(path, benchmark)
+    assert results.is_complete
+    assert (results.select("up"), results.list_missing()) == ([1.0, 1.0], runs)
+
+    results.add(runs[1], {"up": 2.0}, 0.5)
+    results = Results(path, benchmark)
+    assert (results.release, results.select("up")) == (RELEASE, [2.0])
+    assert not results.is_complete
 
 
 def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 import pytest
 
 from benchmarks import accuracy
 from benchmarks.manual import comparison
-from benchmarks.manual.catalog import BENCHMARKS, load_results
-from benchmarks.manual.results import Benchmark, Results
+from benchmarks.manual.catalog import load_results
+from benchmarks.manual.results import FOLDER, Benchmark, Results
 from fl_lowrank import defaults
 from fl_lowrank.downlink import precision
 from fl_lowrank.strategies.precision.policy import PrecisionPolicy
@@ -37,9 +38,21 @@ WATERFILL = LOSSY - {"control", "eden"}
 DEFAULT = {"all train", "sampled", "variates", "svd"}
 
 
-def find_outdated():
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """Return a folder with the stored runs, as if they had today's policy."""
+    folder = tmp_path_factory.mktemp("results")
+    for name in {name for name, _ in RUNS.values()}:
+        stored = json.loads((FOLDER / f"{name}.json").read_text("utf-8"))
+        stored["policy"] = load_results(name).policy
+        (folder / f"{name}.json").write_text(json.dumps(stored), "utf-8")
+    return folder
+
+
+def find_outdated(folder):
     """Return the kinds of runs that have to be measured again."""
-    missing = {x: load_results(x).list_missing() for x in {x for x, _ in RUNS.values()}}
+    names = [path.stem for path in folder.iterdir()]
+    missing = {name: load_results(name, folder).list_missing() for name in names}
     return {
         kind
         for kind, (name, settings) in RUNS.items()
@@ -65,19 +78,14 @@ def find_outdated():
             0,
             {"all train", "sampled"},
         ),
-        (
-            "model.step_controller._MAX_CHANGE",
-            100.0,
-            WATERFILL - {"unbiased", "central DP"},
-        ),
     ],
 )
 @pytest.mark.quick_cases("absence")
 def test_a_constant_outdates_the_runs_of_its_mechanism(
-    constant, value, outdated, monkeypatch
+    constant, value, outdated, folder, monkeypatch
 ):
     monkeypatch.setattr(f"fl_lowrank.{constant}", value)
-    assert find_outdated() == outdated
+    assert find_outdated(folder) == outdated
 
 
 LOOSE = "waterfill(nmse=0.25)"
@@ -110,20 +118,20 @@ LOOSE_PAIR = defaults.SpecPair(LOOSE, LOOSE)
 )
 @pytest.mark.quick_cases("without feedback")
 def test_a_preset_outdates_the_runs_that_use_the_changed_part(
-    preset, change, outdated, monkeypatch
+    preset, change, outdated, folder, monkeypatch
 ):
     old = defaults.PRESETS[preset]
     new = defaults.Preset(**old._asdict() | old.protections._asdict() | change)
     monkeypatch.setitem(defaults.PRESETS, preset, new)
-    assert find_outdated() == outdated
+    assert find_outdated(folder) == outdated
 
 
 @pytest.mark.ci
-def test_a_new_preset_or_an_unused_constant_outdates_nothing(monkeypatch):
+def test_a_new_preset_or_an_unused_constant_outdates_nothing(folder, monkeypatch):
     monkeypatch.setitem(defaults.PRESETS, "new", defaults.Preset(LOOSE, LOOSE))
     monkeypatch.setattr(defaults, "NEW_UPLINK", LOOSE, raising=False)
     monkeypatch.setattr(defaults, "DEFAULT_TIMEOUT", 60.0)
-    assert not [name for name in BENCHMARKS if load_results(name).list_missing()]
+    assert not find_outdated(folder)
 
 
 def test_a_new_constant_outdates_nothing_and_is_recorded(tmp_path, monkeypatch):

@@ -1,4 +1,4 @@
-"""The example and the versions in docs/development/wire-format.md are true."""
+"""The example and the version in docs/development/wire-format.md are true."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import apply_links, fingerprint
-from fl_lowrank.protocol_versions import NEWEST
+from fl_lowrank.wire.keys import PROTOCOL_VERSION
 
 PAGE = (
     Path(__file__).parents[2] / "docs" / "development" / "wire-format.md"
@@ -25,5 +25,5 @@ def test_the_example_decodes_to_the_stated_model() -> None:
     assert {name: x.tolist() for name, x in model.items()} == json.loads(stated)
 
 
-def test_the_table_ends_with_the_newest_protocol_version() -> None:
-    assert re.findall(r"^\| (\d+) \|", PAGE, re.MULTILINE)[-1] == str(NEWEST)
+def test_the_page_names_the_protocol_version() -> None:
+    assert f"speak protocol version {PROTOCOL_VERSION} " in PAGE

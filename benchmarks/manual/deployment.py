@@ -99,17 +99,11 @@ def _write_dataset(path: Path) -> Path:
 def read_round(
     results: Results, mbit_up: int, *, compressed: bool, is_first: bool = False
 ) -> list[float]:
-    """Return the seconds, and the bytes up and down, of round 1 or of a later round.
-
-    Plain Flower's single round stands for the later ones too. Those would not download
-    the app's bundle, but only the model, which has the size of the upload.
-    """
+    """Return the seconds, and the bytes up and down, of round 1 or of a later round."""
     settings = {"mbit_up": mbit_up, "compressed": compressed}
     figures = "seconds", "up", "down"
     if is_first:
         figures = "first seconds", "first up", "first down"
-    elif results.average("num_rounds", **settings) == 1:
-        figures = "first seconds", "first up", "first up"
     return [results.average(figure, **settings) for figure in figures]
 
 

@@ -38,7 +38,7 @@ SCORES = {
     "families-long": Scores("the-three-families", _BY_ROW),
     "whole-runs": Scores("whole-runs", _BY_ROW),
     "comparison": Scores(
-        "why-not-something-simpler",
+        "simpler-methods",
         (comparison.DEFAULT.settings, comparison.PLAIN.settings),
         "quality",
         omitted=("distilgpt2",),

@@ -61,6 +61,8 @@ def _format_row(reason: Reason) -> str:
     if rule.down and not rule.up:
         name += " (downlink)"
     message, setting = (_CODE.sub(r"`\g<0>`", x) for x in (rule.message, rule.setting))
+    if "compresses it anyway" in setting:  # the section's remark says so
+        setting = "a rule"
     return f"| {name} | {rule.mode} | {message} | {setting} |"
 
 

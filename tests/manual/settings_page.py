@@ -30,8 +30,6 @@ _INTRODUCTION = """\
 Each argument has one line here, with its default. The [API reference](flower.rst) has
 the full descriptions, as does `help(Compressed)`. For advice, see
 [Choosing the compression](../guide/tuning.md).
-
-Never set [`replays=True`](fault-tolerance.md#replays) with group or personal models.
 """
 _PRESET_ROWS = "".join(
     f'| `preset="{name}"` | `{uplink}` | `{downlink}` |\n'

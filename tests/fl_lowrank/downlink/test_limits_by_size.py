@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 import torch
 
-from fl_lowrank.capabilities import CURRENT_PEER
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.precision import Requirements, choose_precision
 from fl_lowrank.downlink.store import NO_HISTORY, History
@@ -23,7 +22,7 @@ SHARES = np.array([1.0] + 4 * [0.5])
 def compute_limits(shapes, *, is_frozen=False):
     """Return each array's limit as an NMSE."""
     model = {str(i): torch.ones(shape) for i, shape in enumerate(shapes)}
-    target = Target(to_model(model), (), CURRENT_PEER)
+    target = Target(to_model(model), ())
     history = History(target.projections, [*model], {}) if is_frozen else NO_HISTORY
     requirements = Requirements(parse_scheduled(DEFAULT_DOWNLINK))
     found = choose_precision(requirements, target, history, None, 1, is_joining=False)

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from fl_lowrank.compat.requests import sealed
 from fl_lowrank.downlink import message
 from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, StoredDelta
 from fl_lowrank.errors import VersionError, WireError
+from fl_lowrank.wire.framing import checksum
 
 LINKS = (
     StoredDelta(2**64 - 1, b"first"),
@@ -74,4 +74,4 @@ def test_random_bytes_and_huge_declared_lengths_are_rejected() -> None:
     header = bytearray(Broadcast(1, 0).pack()[:-4])
     header[22:30] = b"\xff" * 8
     with pytest.raises(WireError, match="truncated"):
-        Broadcast.unpack(sealed(bytes(header)))
+        Broadcast.unpack(bytes(header) + checksum(bytes(header)))

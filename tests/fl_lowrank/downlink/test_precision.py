@@ -7,7 +7,6 @@ import math
 import pytest
 import torch
 
-from fl_lowrank.capabilities import CURRENT_PEER
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
 from fl_lowrank.downlink.precision import Observations, Requirements, choose_precision
 from fl_lowrank.downlink.store import NO_HISTORY, History
@@ -55,7 +54,6 @@ def test_the_error_follows_the_updates_and_not_the_weights(scale):
     network = Network(num_nodes=20)
     network.send({"w": scale * normal(80, 60)}, 0, "ab")
     model = {"w": scale * normal(80, 60) + 30 * UPDATE * normal(80, 60, seed=1)}
-    network.server.activity.record_update("outlier", 0, 1e6)
     for found in network.send(model, 30, "bc").values():
         assert 0.4 * UPDATE < (found["w"] - model["w"]).std() < 0.8 * UPDATE
 
@@ -120,7 +118,6 @@ def test_a_counter_in_a_flat_vector_does_not_stop_the_weights():
     network.get({"w": start}, 0, trains=False)
     moved = start + UPDATE * normal(5000, seed=1)
     moved[0] += 100.0
-    network.server.activity.record_update("a", 1, 100.0 / 5000**0.5)
     assert (network.get({"w": moved}, 1)["w"] - moved)[1:].std() < 0.7 * UPDATE
 
 
@@ -133,17 +130,18 @@ def test_a_huge_constant_entry_does_not_make_an_array_frozen():
     assert (found["w"] - model["w"]).std() < UPDATE / 2
 
 
-@pytest.mark.parametrize("reported", [1e-45, 1e38])
-def test_any_reported_update_gives_a_usable_step(reported):
+@pytest.mark.parametrize("size", [1e-6, 1e20])
+def test_any_earlier_change_gives_a_usable_step(size):
     network = Network()
     network.get(train_model(0), 0)
-    network.server.activity.record_update("a", 1, reported)
-    assert measure_nmse(network.get(train_model(9), 1)["w"], train_model(9)["w"]) < 5e-4
+    network.get({"w": train_model(0)["w"] + size * normal(80, 60, seed=5)}, 1)
+    found = network.get(train_model(9), 2)
+    assert measure_nmse(found["w"], train_model(9)["w"]) <= 5e-4
 
 
 def choose(update_rms, history=None, **given):
     """Return the precision of the first round's spec string, for a trained model."""
-    old, new = (Target(to_model(train_model(i)), (), CURRENT_PEER) for i in (0, 1))
+    old, new = (Target(to_model(train_model(i)), ()) for i in (0, 1))
     requirements = Requirements(parse_scheduled(DEFAULT_DOWNLINK), **given)
     history = history or History(old.projections, (), {})
     return choose_precision(requirements, new, history, update_rms, 1, is_joining=False)
@@ -156,9 +154,7 @@ def choose(update_rms, history=None, **given):
         ({"has_variates": True}, True, 0.1 * UPDATE, Reason.VARIATES),
         ({"has_variates": True}, False, 0.5 * UPDATE, None),
         ({"is_refactored": True}, True, math.inf, Reason.REFACTORED),
-        ({"reshaped_share": 0.5}, True, math.inf, Reason.RESHAPED_REPLIES),
         ({"lacks_updates": True}, True, math.inf, Reason.RESHAPED_REPLIES),
-        ({"reshaped_share": 0.05}, True, 0.5 * UPDATE, None),
     ],
 )
 def test_the_decision_names_its_step_and_reason(observed, is_default, step, reason):
@@ -166,10 +162,8 @@ def test_the_decision_names_its_step_and_reason(observed, is_default, step, reas
     assert (found.step, found.reason, found.limits) == (pytest.approx(step), reason, {})
 
 
-def test_the_step_follows_the_model_if_the_updates_say_too_little():
-    by_model = pytest.approx(0.5 * UPDATE, rel=0.3)  # estimated from a projection
-    assert choose(None).step == by_model
-    assert choose(1e-6, is_default=True, has_adaptive_optimizer=True).step == by_model
+def test_the_step_follows_the_delta_while_no_change_is_known():
+    assert choose(None).step == pytest.approx(0.5 * UPDATE, rel=0.3)  # by a projection
     assert choose(1e-6, is_default=True).step == pytest.approx(0.5e-6)
 
 

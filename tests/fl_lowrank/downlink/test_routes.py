@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from fl_lowrank.defaults import DEFAULT_DOWNLINK
-from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.wire.refusals import Refusal
 from tests.support.downlink_network import Network, measure_nmse, normal, train_model
@@ -40,12 +39,13 @@ def test_large_cohorts_share_their_encodings(cohort, most):
 
 
 @pytest.mark.ci
-def test_clients_beyond_the_limit_of_encodings_start_again():
-    network = Network(num_nodes=20)
+def test_each_of_many_clients_continues_from_its_own_reference():
+    network = Network(num_nodes=20, replays=False)
     for i, client in enumerate(CLIENTS[:20]):
         network.get(train_model(i), 0, client)
     network.send(train_model(20), 1, CLIENTS[:20])
-    assert count_encodings(network, CLIENTS[:20]) == MAX_ENCODINGS + 1
+    assert count_encodings(network, CLIENTS[:20]) == 20
+    assert not any(map(starts_from_zeros, network.messages.values()))
 
 
 @pytest.mark.parametrize(("spec", "count"), [(DEFAULT_DOWNLINK, 1), ("topk(k=99)", 4)])
@@ -123,7 +123,6 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tm
     draw = random.Random(seed)
     spec = draw.choice([DEFAULT_DOWNLINK, "topk(fraction=0.05)", "powersgd(rank=1)"])
     num_nodes = draw.choice([4, 9])
-    version = draw.choice([8, 8, 7])
     steady, resumed = (Network(spec, num_nodes, replays=replays) for _ in range(2))
     for i in range(24):
         model = train_model(i // 2, seed=draw.choice([0, 0, 0, 0, 0, 9]))
@@ -136,9 +135,7 @@ def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tm
             if i % 7 == 6:  # a client restarts without its state
                 network.states.pop(clients[0], None)
                 network.server.record_refusal(clients[0], Refusal.MISSING)
-            for found in network.send(
-                model, i // 2, clients, version=version, lose=lose
-            ).values():
+            for found in network.send(model, i // 2, clients, lose=lose).values():
                 assert found.keys() == model.keys()
                 assert found["count"] == model["count"]
                 assert measure_nmse(found["w"], model["w"]) < 0.015

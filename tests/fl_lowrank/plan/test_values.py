@@ -8,7 +8,6 @@ from collections.abc import Iterable
 import numpy as np
 import pytest
 
-from fl_lowrank.compat.pruning import is_newly_pruned
 from fl_lowrank.plan import relations, values
 from fl_lowrank.plan.facts import ArrayFacts, Patterns
 from fl_lowrank.plan.rules import Mode, Reason
@@ -135,7 +134,6 @@ def test_number_of_calls_is_linear_in_the_number_of_arrays() -> None:
         sent = {str(i): noise(i, (100,)) for i in range(count)}
         trained = {name: np.abs(x) + 1 for name, x in sent.items()}
         with cProfile.Profile() as profile:
-            assert not any(is_newly_pruned(sent[n], trained[n]) for n in sent)
             assert not derived_from_others(sent, sent, trained)
             assert lossless_reasons(sent, trained) == {}
         return sum(entry.callcount for entry in profile.getstats())
@@ -144,22 +142,19 @@ def test_number_of_calls_is_linear_in_the_number_of_arrays() -> None:
     assert count_calls(800) < 5 * count_calls(200)  # quadratic growth would be 16x
 
 
-def test_pruned_and_infinite_arrays_are_detected() -> None:
+def test_infinite_arrays_are_detected() -> None:
     sent = {
-        "pruned": np.ones(6, np.float32),
         "kept": np.ones(6, np.float32),
         "weights": np.zeros(6, np.float32),
         "observed": np.full(6, np.inf, np.float32),
         "diverged": np.ones(6, np.float32),
     }
     trained = {
-        "pruned": np.array([1, 0, 1, 0, 0, 1], np.float32),
         "kept": np.ones(6, np.float32),
         "weights": np.full(6, 0.1, np.float32),
         "observed": np.full(6, -3.0, np.float32),
         "diverged": np.full(6, np.nan, np.float32),
     }
-    assert [n for n in sent if is_newly_pruned(sent[n], trained[n])] == ["pruned"]
     infinite = [n for n in sent if values.is_infinite(sent[n], trained[n])]
     assert infinite == ["observed"]  # a NaN from training is rejected instead
 
@@ -197,11 +192,3 @@ def test_equal_unchanged_arrays_are_not_derived_from_each_other() -> None:
     for seed in range(5):
         sent = {str(i): noise(seed, (100,)) for i in range(30)}
         assert not derived_from_others(sent, sent, sent)
-
-
-def test_newly_pruned_array_is_detected() -> None:
-    sent = noise(0, (50, 4))
-    pruned = np.where(np.abs(sent) < 0.3, np.float32(0), sent)
-    assert is_newly_pruned(sent, pruned)
-    assert not is_newly_pruned(pruned, pruned)
-    assert not is_newly_pruned(pruned, sent)  # the pruned weights regrow

@@ -1,6 +1,5 @@
 """The default uplink's error target relaxes only for clients that return."""
 
-from dataclasses import replace
 from itertools import count
 
 import numpy as np
@@ -12,7 +11,6 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.feedback_state.absence import AbsenceCounts
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.requests import Request
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import app_of, record_of, record_requests, train
 
@@ -110,7 +108,6 @@ def test_a_client_without_state_is_absent_since_the_start(preset, nmse):
     for round_ in 9, 10, 15:
         loop.nodes.forget(loop.nodes.node_ids[0])
         error = loop.exchange(round_)
-    assert loop.requests[-1].relative_step > 0.0
     assert error == meets(nmse)
     assert loop.exchange(20) > 2 * nmse  # the client has kept its residual
     assert count_tight_updates(loop.grid.ledger) == 1
@@ -165,38 +162,11 @@ def test_an_evaluation_does_not_end_an_absence():
 
 
 @pytest.mark.ci
-def test_tight_updates_do_not_move_the_shared_step():
-    steps = []
-    for others in [], [1, 2]:
-        loop = Loop()
-        for round_ in 10, 11:
-            loop.exchange(round_)
-        for client in others:
-            loop.exchange(11, client)
-        loop.exchange(12)
-        steps.append(loop.requests[-1].relative_step)
-    assert steps[0] == steps[1] > 0.0
-
-
-@pytest.mark.ci
-def test_a_step_from_before_many_tight_updates_is_not_reused():
+def test_the_target_relaxes_again_after_tight_updates():
     loop = Loop()
     for round_ in 1, 2, 30, 31:
         loop.exchange(round_)
     assert loop.exchange(32) == meets(0.3)
-
-
-@pytest.mark.ci
-def test_a_client_that_ignores_the_new_options_gets_the_target(monkeypatch):
-    unpack = Request.unpack
-    monkeypatch.setattr(
-        Request,
-        "unpack",
-        lambda data: replace(unpack(data), follows_absence=False, stateless_nmse=0.0),
-    )
-    loop = Loop()
-    assert loop.exchange(30) == TIGHT
-    assert count_tight_updates(loop.grid.ledger) == 1
 
 
 @pytest.mark.ci

@@ -22,16 +22,14 @@ def measure_last_round(ledger):
     return [last[key] / NUM_NODES / START.nbytes for key in ("bytes_up", "bytes_down")]
 
 
+@pytest.mark.parametrize("spec", ["auto", MOMENTUM_DOWNLINK])
 @pytest.mark.parametrize("optimizer", [FedAdam, FedAdagrad, FedYogi])
-@pytest.mark.quick_cases("FedAdam")
-def test_only_the_default_downlink_follows_large_server_steps(optimizer):
-    def measure_downlink(spec):
-        inner = optimizer(fraction_evaluate=0.0, eta=0.03, tau=1e-9)
-        strategy = Compressed(inner, downlink=spec, seed=0)
-        train(strategy, build_app(), arrays=record_of(w=START), num_rounds=4)
-        return measure_last_round(strategy.ledger)[1]
-
-    assert measure_downlink("auto") < 0.1 < measure_downlink(MOMENTUM_DOWNLINK)
+@pytest.mark.quick_cases("FedAdam-auto")
+def test_the_downlink_follows_large_server_steps(optimizer, spec):
+    inner = optimizer(fraction_evaluate=0.0, eta=0.03, tau=1e-9)
+    strategy = Compressed(inner, downlink=spec, seed=0)
+    train(strategy, build_app(), arrays=record_of(w=START), num_rounds=4)
+    assert measure_last_round(strategy.ledger)[1] < 0.1
 
 
 @pytest.mark.ci

@@ -1,6 +1,5 @@
 """The default uplink's limit of one bit per entry."""
 
-from dataclasses import replace
 from itertools import count
 
 import numpy as np
@@ -12,10 +11,8 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.downlink.precision import Observations
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.parsing.scheduled import parse_scheduled
-from fl_lowrank.protocol_versions import KEPT
 from fl_lowrank.rng import Rng
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.nodes.registry import ClientRegistry
 from fl_lowrank.strategies.precision.refactoring import RefactoringDetector
 from fl_lowrank.strategies.precision.targets import choose_targets
 from fl_lowrank.strategies.precision.uplink import Uplink
@@ -90,17 +87,10 @@ def test_other_runs_have_no_limit(settings):
     assert {request.max_bits for request in requests} == {0.0}
 
 
-@pytest.mark.parametrize("cause", [None, "old client", "refactoring", "variates"])
+@pytest.mark.parametrize("cause", [None, "refactoring", "variates"])
 @pytest.mark.ci
 def test_the_server_withholds_the_limit(cause, monkeypatch):
-    read = ClientRegistry.capabilities
-    if cause == "old client":
-        monkeypatch.setattr(
-            ClientRegistry,
-            "capabilities",
-            lambda *arguments: replace(read(*arguments), protocol_version=KEPT),
-        )
-    elif cause == "refactoring":
+    if cause == "refactoring":
         monkeypatch.setattr(
             RefactoringDetector,
             "observe",
@@ -113,19 +103,6 @@ def test_the_server_withholds_the_limit(cause, monkeypatch):
         )
     _, requests = run(OneClient(0, 0), 2, START[:6000])
     assert requests[-1].max_bits == (0.0 if cause else 1.0)
-
-
-@pytest.mark.ci
-def test_replies_below_the_limit_keep_the_shared_step():
-    limited, unlimited = (
-        [
-            request.relative_step
-            for request in run(OneClient(0, 0, 0), 3, START[:6000], uplink=spec)[1]
-        ]
-        for spec in ("auto", DEFAULT_UPLINK)
-    )
-    assert limited == unlimited
-    assert limited[-1] > 0.0
 
 
 @pytest.mark.ci
@@ -155,12 +132,8 @@ def test_the_limit_does_not_increase_the_bytes(start, scale):
 
 @pytest.mark.parametrize(
     "server",
-    [
-        {},
-        {"told": Waterfill(overall=0.2)},
-        {"told": Waterfill(overall=0.2), "share": 9},
-    ],
-    ids=["search", "step", "step and size"],
+    [{}, {"told": Waterfill(overall=0.2)}],
+    ids=["search", "step"],
 )
 @pytest.mark.ci
 def test_the_limit_covers_all_shards_but_no_frozen_array(server, monkeypatch):

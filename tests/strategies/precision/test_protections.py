@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from itertools import count, product
 
 import pytest
@@ -14,7 +13,6 @@ from flwr.serverapp.strategy import (
     FedMedian,
 )
 
-from fl_lowrank.capabilities import CURRENT_PEER
 from fl_lowrank.defaults import (
     DEFAULT_DOWNLINK,
     DEFAULT_UPLINK,
@@ -50,8 +48,8 @@ STRATEGIES = {
 }
 OBSERVATIONS = [
     Observations(*values)
-    for values in product([False, True], [False, True], [0.0, 0.5], [1.0, 0.5])
-] + [Observations(lacks_updates=True)]
+    for values in product([False, True], [False, True], [1.0, 0.5], [False, True])
+]
 
 
 def read_shared(spec):
@@ -64,9 +62,9 @@ def find_downlink_step(strategy, observed, *, evaluates):
     run.begin(record_of(w=noise(0, SHAPE)))
     run.state.downlink.configure((), observed)
     requirements = run.state.downlink.server.requirements
-    old, new = (Target(to_model(train_model(i)), (), CURRENT_PEER) for i in (0, 1))
+    old, new = (Target(to_model(train_model(i)), ()) for i in (0, 1))
     update_rms = requirements.estimate_update_rms(
-        requirements.create_codec(new), [UPDATE / 10], sends_evaluations=evaluates
+        requirements.create_codec(new), UPDATE / 15, sends_evaluations=evaluates
     )
     history = History(old.projections, (), {})
     found = choose_precision(
@@ -94,16 +92,26 @@ def test_nothing_loosens_the_precise_preset(make, feedback):
             assert find_downlink_step(strategy, observed, evaluates=evaluates) <= limit
 
 
-def test_client_side_clipping_keeps_its_uplink_and_says_so(caplog):
-    caplog.set_level("INFO", "flwr")
+def test_the_preset_applies_under_client_side_clipping():
     inner = DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, 2)
     strategy = Compressed(inner, preset="precise")
-    Run(strategy._run_settings, inner).begin(record_of(w=noise(0, SHAPE)))
-    assert str(strategy.uplink.codec) == "*: topk(fraction=0.3)"
+    assert str(strategy.uplink.codec) == PRECISE_UPLINK
     assert str(strategy.downlink) == PRECISE_DOWNLINK
-    assert "The preset applies only to the downlink" in caplog.text
-    with_rule = Compressed(inner, "head: identity(); *: auto")
-    assert str(with_rule.uplink.codec) == "head: identity(); *: topk(fraction=0.3)"
+
+
+@pytest.mark.parametrize("model_bytes", [10_000, 100_000, 10**8])
+@pytest.mark.parametrize("make", STRATEGIES.values(), ids=STRATEGIES)
+def test_precise_has_no_looser_target_than_the_default(make, model_bytes):
+    strategies = [Compressed(make(), preset=name) for name in ("precise", "default")]
+    for observed, absence in product(OBSERVATIONS, [1, 4]):
+        precise, default = (
+            read_shared(
+                choose_targets(x.uplink, observed, 1, absence, model_bytes).spec
+            )
+            for x in strategies
+        )
+        assert precise.nmse <= default.nmse
+        assert precise.ratio >= default.ratio
 
 
 @pytest.mark.parametrize("preset", PRESETS)
@@ -269,18 +277,3 @@ def test_the_limit_for_a_refactored_model_holds_after_a_warm_up():
     first, later = (choose_targets(uplink, observed, round_) for round_ in (1, 9))
     assert (first.spec, first.reason) == ("identity()", None)
     assert (read_shared(later.spec).nmse, later.reason) == (0.0002, Reason.REFACTORED)
-
-
-@pytest.mark.parametrize("preset", ["default", "compact"])
-@pytest.mark.parametrize("make", [FedAvg, FedAdam])
-def test_an_uplink_that_release_0_12_has_pickled_finds_its_preset(make, preset):
-    current = Compressed(make(), preset=preset).uplink
-    old = pickle.loads(pickle.dumps(current))
-    assert old.preset.protections == current.preset.protections
-    del vars(old)["preset"], vars(old)["auto_text"], vars(old)["preset_name"]
-    old = pickle.loads(pickle.dumps(old))
-    for round_ in 1, 15:
-        found, expected = (
-            choose_targets(x, Observations(), round_) for x in (old, current)
-        )
-        assert found == expected

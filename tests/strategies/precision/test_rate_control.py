@@ -1,14 +1,12 @@
-"""The rate controller, which sets the clients' shared ``waterfill`` step."""
+"""Each client finds the ``waterfill`` step that meets its targets."""
 
 from __future__ import annotations
 
 import functools
 import random
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -18,14 +16,10 @@ from flwr.serverapp.strategy import FedAvg
 
 import fl_lowrank as fll
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.compressors.allocation.rate_control import RateControl
 from fl_lowrank.flower.internals import Mod
-from fl_lowrank.model.step_controller import StepController
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.ledger import Ledger
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.wire.requests import Reply
-from tests.support.older_clients import FirstRelease, ThirdRelease
 from tests.support.small_runs import (
     Killed,
     app_of,
@@ -33,7 +27,6 @@ from tests.support.small_runs import (
     killing,
     logged,
     record_of,
-    run_state_of,
     train,
 )
 
@@ -115,28 +108,12 @@ def is_steady(ledger: Ledger) -> bool:
     return all(1 / 1.5 < a / b < 1.5 for a, b in pairwise(sizes))
 
 
-@contextmanager
-def one_search() -> Iterator[None]:
-    """Check that only clients of the first round search for a step."""
-    search = mock.patch.object(
-        RateControl,
-        "encode_to",
-        autospec=True,
-        side_effect=RateControl.encode_to,
-    )
-    with search as searched:
-        yield
-    given = [call.kwargs["is_given"] for call in searched.call_args_list]
-    assert given.count(False) == NUM_NODES // 2
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [FedAvg, Annealed])
 def test_messages_meet_the_size_target_on_average(kind: type[FedAvg]) -> None:
     """The tolerance is about what two or three rounds send."""
     strategy = Compressed(inner(kind), UPLINK, downlink=None, seed=0)
-    with one_search():
-        found = run(strategy, [CompressionMod()], num_rounds=30)
+    found = run(strategy, [CompressionMod()], num_rounds=30)
     assert fraction_sent(strategy.ledger) == pytest.approx(0.02, rel=0.15)
     assert is_steady(strategy.ledger)
     assert distance(found, plain(kind, 30)) < 0.1
@@ -146,8 +123,7 @@ def test_messages_meet_the_size_target_on_average(kind: type[FedAvg]) -> None:
 def test_a_grid_also_meets_the_size_target() -> None:
     grid = LoopbackGrid(app([CompressionMod()]), NUM_NODES)
     grid = CompressedGrid(grid, UPLINK, downlink=None)
-    with one_search():
-        found = run(inner(), [], grid=grid)
+    found = run(inner(), [], grid=grid)
     assert fraction_sent(grid.ledger) == pytest.approx(0.02, rel=0.15)
     assert is_steady(grid.ledger)
     assert distance(found, plain(FedAvg)) < 0.1
@@ -166,11 +142,6 @@ def test_a_small_budget_excludes_the_headers() -> None:
 
 @pytest.mark.slow
 def test_the_error_target_is_met() -> None:
-    """The controller corrects the step in each round, and settles.
-
-    After the schedule has ended, the error alternates around its target for up to seven
-    rounds. How long depends on the CPU's rounding.
-    """
     uplink = "waterfill(ratio=0.02, nmse=exponential(0.001, 0.01, rounds=10))"
     strategy = Compressed(inner(), uplink, seed=0)
     found = run(strategy, [CompressionMod()], num_rounds=28)
@@ -196,24 +167,7 @@ def test_a_budget_with_a_large_error_is_reported_once() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FirstRelease, ThirdRelease])
-def test_older_and_current_clients_train_together(
-    release: type[CompressionMod],
-) -> None:
-    old, new = release(), CompressionMod()
-
-    def either(message, context, call_next):
-        is_old = int(context.node_config["partition-id"]) % 2
-        return (old if is_old else new)(message, context, call_next)
-
-    strategy = Compressed(inner(), "waterfill(ratio=0.02, nmse=0.1)", seed=0)
-    found = run(strategy, [either], num_rounds=16)
-    assert distance(found, plain(FedAvg, 16)) < 0.2
-    assert all(row["num_replies"] == NUM_NODES // 2 for row in strategy.ledger.rounds())
-
-
-@pytest.mark.slow
-def test_a_checkpoint_holds_the_step(tmp_path: Path) -> None:
+def test_a_resumed_run_finds_the_same_steps(tmp_path: Path) -> None:
     def make() -> Compressed:
         return Compressed(inner(), UPLINK, checkpoint=tmp_path / "c", seed=0)
 
@@ -224,29 +178,6 @@ def test_a_checkpoint_holds_the_step(tmp_path: Path) -> None:
     random.seed(99)  # as in a new process
     resumed = run(make(), [], grid=grid, num_rounds=3, resume=tmp_path / "c")
     assert distance(resumed, uninterrupted) == 0.0
-
-
-def test_the_controller_counts_headers(monkeypatch: pytest.MonkeyPatch) -> None:
-    shares = []
-    monkeypatch.setattr(
-        StepController, "record_reply", lambda self, *args: shares.append(args[2])
-    )
-    strategy = Compressed(inner(), "waterfill(ratio=0.025)", seed=0)
-
-    def begin(round_: int, _: ArrayRecord) -> None:
-        if round_ == 0:
-            run_state_of(strategy).precision.rate_controller.step = StepController(0.5)
-
-    grid, headers = LoopbackGrid(app([CompressionMod()]), NUM_NODES), []
-    grid.on_reply = lambda reply: headers.extend(
-        len(array.data) - len(Reply.unpack(array.data).lossy)
-        for record in reply.content.array_records.values()
-        for array in record.values()
-    )
-    run(strategy, [], grid=grid, num_rounds=1, evaluate_fn=begin)
-    sent = strategy.ledger.rounds()[0]["bytes_up"]
-    uncounted = (sent - 0.025 * 4 * 80 * 251 * sum(shares)) / len(shares)
-    assert round(uncounted * len(headers) / sum(headers)) == 0
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The downlink is more precise while no reply has held an update of the model."""
+"""The downlink is more precise for a client whose last reply held no update."""
 
 from __future__ import annotations
 
@@ -51,9 +51,10 @@ def test_weights_that_return_in_another_way_get_the_limit(api, form):
 
 
 @pytest.mark.parametrize("api", APIS)
-@pytest.mark.quick_cases("legacy")
-def test_one_update_rules_out_the_limit_also_after_a_resume(api, tmp_path):
-    path, forms = tmp_path / "run.ckpt", ["update", "nothing", "nothing"]
+@pytest.mark.parametrize("last", ["update", "nothing"])
+@pytest.mark.quick_cases("nothing-legacy", "update-message")
+def test_the_last_reply_decides_also_after_a_resume(api, last, tmp_path):
+    path, forms = tmp_path / "run.ckpt", [last, "update"]
     run(api, forms[:1], checkpoint=path)
     _, reasons = run(api, forms, resume=path)
-    assert "reshaped-replies" not in reasons
+    assert ("reshaped-replies" in reasons) == (last == "nothing")

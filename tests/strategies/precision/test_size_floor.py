@@ -111,7 +111,7 @@ SETTINGS = {
     "switched on": ({"downlink": True}, [0.1, 0.1]),
     "compact": ({"preset": "compact"}, [0.01, 0.005]),
     "compact switched on": ({"preset": "compact", "downlink": True}, [0.01, 0.01]),
-    "precise": ({"preset": "precise"}, [None, 0.01]),
+    "precise": ({"preset": "precise"}, [0.1, 0.1]),
     "uplink of another wrapper": (
         {"uplink": Compressed(FedAvg(), preset="compact").uplink},
         [0.01, 0.1],
@@ -134,7 +134,7 @@ def test_only_the_usual_auto_has_the_floor(name):
 
 @pytest.mark.ci
 def test_control_variates_get_no_floor():
-    assert find_ratios(model=[*MODEL, *map(np.zeros_like, MODEL)]) == [None, 0.01]
+    assert find_ratios(model=[*MODEL, *map(np.zeros_like, MODEL)]) == [0.01, 0.01]
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
@@ -196,4 +196,4 @@ def test_the_log_names_an_active_floor_beside_a_low_ratio(name, caplog):
     settings, _ = SETTINGS[name]
     run_front_end("Compressed", draw_model((30, 30)), **settings)
     assert "ratio is only" in caplog.text
-    assert caplog.text.count("size floor") == (name == "switched on")
+    assert caplog.text.count("size floor") == (name != "written")

@@ -10,7 +10,6 @@ from fl_lowrank.defaults import DEFAULT_UPLINK
 from fl_lowrank.feedback_state.absence import MeanAbsence
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
-from fl_lowrank.strategies.precision.policy import PrecisionPolicy
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import TRAIN, Request
 from tests.support import legacy_runs as legacy
@@ -121,7 +120,6 @@ def test_the_legacy_api_gets_the_larger_target(requests):
     ("settings", "percent"),
     [
         ({"preset": "compact"}, 1),
-        ({"preset": "precise"}, 0),
         ({"feedback": "plain"}, 2.5),
         ({"feedback": "ef21"}, 1),
     ],
@@ -147,25 +145,11 @@ def test_a_written_rule_beside_auto_keeps_its_target(requests):
     assert [c.ratio for c in ModelCodec(requests[-1].codec).compressors] == [0.01, 0.02]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-@pytest.mark.quick_cases("False")
-def test_a_resume_keeps_the_factor_if_it_was_stored(
-    is_old, requests, tmp_path, monkeypatch
-):
-    save = PrecisionPolicy.state_dict
-
-    def save_as_release_15(policy):
-        state = save(policy)
-        del state["mean_absence"], state["step"]["target"]
-        del state["step"]["found_targets"]
-        return state
-
-    if is_old:
-        monkeypatch.setattr(PrecisionPolicy, "state_dict", save_as_release_15)
+def test_a_resume_keeps_the_factor(requests, tmp_path):
     grid = create_grid()
     run(grid, 4, checkpoint=tmp_path / "run")
     run(grid, 6, resume=tmp_path / "run")
-    assert list_percents(requests) == [1, 1, 2, 3, 1 if is_old else 4, 4]
+    assert list_percents(requests) == [1, 1, 2, 3, 4, 4]
 
 
 @pytest.mark.parametrize("resumes", [False, True])
@@ -206,8 +190,6 @@ def test_a_widened_model_is_no_change_of_the_size_target():
     outcome = run_front_end("CompressedGrid", [START], strategy="FedAdam")
     first, widened = outcome.requests[::2]
     assert list_percents([first, widened]) == [2.5, 1.25]
-    # An NMSE of 0.02 takes about three of a float32's 32 bits, or four times 2.5%.
-    assert widened.size_factor == pytest.approx(4, rel=0.2)
 
 
 def test_updates_of_a_widened_model_keep_their_size_in_later_rounds():

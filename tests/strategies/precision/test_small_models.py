@@ -232,7 +232,7 @@ def test_a_diverged_reply_is_rejected_in_any_dtype(front_end, dtype, factor):
             return [(factor * x).astype(dtype) for x in take_step(arrays)]
         return take_step(arrays)
 
-    outcome = run_front_end(front_end, TINY, step=step, num_rounds=3)
+    outcome = run_front_end(front_end, TINY, step=step, num_rounds=3, max_norm=1000.0)
     expected = take_step(take_step(take_step(TINY)))
     np.testing.assert_allclose(outcome.final[0], expected[0])
 
@@ -255,11 +255,11 @@ def test_a_resumed_run_keeps_the_dtype_of_the_replies(front_end, tmp_path):
     np.testing.assert_array_equal(resumed.received[0][0], first.final[0], strict=True)
 
 
-def test_client_side_clipping_keeps_its_safe_uplink():
+def test_auto_is_lossless_under_client_side_clipping_too():
     inner = DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, 2)
     run = Run(Compressed(inner)._run_settings, inner)
     run.begin(ArrayRecord(SMALL))
-    assert str(run.state.uplink.codec) == f"*: {TOPK}"
+    assert str(run.state.uplink.codec) == IDENTITY
     assert run.settings.downlink is None
 
 
@@ -301,7 +301,7 @@ def test_the_preset_returns_for_good_after_a_placeholder(front_end, tmp_path):
 @pytest.mark.quick_cases("False-CompressedGrid", "True-legacy")
 def test_a_resumed_run_keeps_its_choice(front_end, is_old, tmp_path, monkeypatch):
     def omit_choice(state, save=RunState.state_dict):
-        return {key: x for key, x in save(state).items() if key != "small_float64"}
+        return save(state) | {"small_float64": False}  # as an old checkpoint is read
 
     if is_old:
         monkeypatch.setattr(RunState, "state_dict", omit_choice)

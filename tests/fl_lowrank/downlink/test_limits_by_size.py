@@ -94,7 +94,8 @@ def test_a_late_client_of_secure_aggregation_gets_the_same_limits():
 
     def record(arrays, client, round_):
         first_models.setdefault(client, arrays)
-        return legacy_secure.take_steps()(arrays, client, round_)
+        # So large that the step limits the error less than the norm does.
+        return legacy_secure.take_steps(lambda _: 100.0)(arrays, client, round_)
 
     legacy_secure.federate(record, 2, inner=inner)
     *_, late = first_models.values()

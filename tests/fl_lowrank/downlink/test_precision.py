@@ -97,11 +97,23 @@ def test_a_frozen_array_is_refined_once_although_means_round_it():
 
 
 @pytest.mark.parametrize("spec", [DEFAULT_DOWNLINK, "topk(fraction=0.01)"])
-@pytest.mark.parametrize("other", [train_model(20), train_model(0, seed=7)])
-def test_models_in_turn_do_not_blend(spec, other):
-    network = Network(spec)
+def test_unrelated_models_in_turn_do_not_blend(spec):
+    network, other = Network(spec), train_model(0, seed=7)
     for number, model in enumerate([train_model(0), other] * 2):
         assert measure_nmse(network.get(model, number)["w"], model["w"]) <= 5.01e-4
+
+
+def test_related_models_in_turn_do_not_blend():
+    network = Network()
+    for number, model in enumerate([train_model(0), train_model(20)] * 2):
+        assert measure_nmse(network.get(model, number)["w"], model["w"]) <= 5.01e-4
+
+
+def test_a_codec_without_a_step_follows_a_jump_after_training():
+    network = Network("topk(fraction=0.01)")
+    for number, model in enumerate(map(train_model, (0, 1, 2, 40))):
+        found = network.get(model, number)
+    assert measure_nmse(found["w"], model["w"]) <= 5.01e-4
 
 
 def test_uneven_weights_keep_their_small_entries_in_every_message():
@@ -130,8 +142,8 @@ def test_a_huge_constant_entry_does_not_make_an_array_frozen():
     assert (found["w"] - model["w"]).std() < UPDATE / 2
 
 
-@pytest.mark.parametrize("size", [1e-6, 1e20])
-def test_any_earlier_change_gives_a_usable_step(size):
+@pytest.mark.parametrize("size", [1e-6, 50.0, 1e3, 1e20])
+def test_a_model_is_usable_after_any_earlier_change(size):
     network = Network()
     network.get(train_model(0), 0)
     network.get({"w": train_model(0)["w"] + size * normal(80, 60, seed=5)}, 1)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 from torch import Tensor
@@ -108,13 +110,11 @@ def test_a_checkpoint_with_one_shared_reference_opens(version: int, tmp_path) ->
     model = {"w": normal(100, 100), "p": normal(9, 40).softmax(-1)}
     client = Network(WATERFILL)
     client.get(model, 0, trains=False)
+    held = fingerprint(model, is_quick=version == 8)
+    client.states["a"] = replace(client.states["a"], fingerprint=held)
     state = {
         **{"exact": [], "tensors": model, "links": [], "number": 0, "reads": version},
-        **{
-            "held": {"a": fingerprint(model, is_quick=version == 8)},
-            "refusals": {},
-            "state": {},
-        },
+        **{"held": {"a": held}, "refusals": {}, "state": {}},
     }
     client.server = Network(WATERFILL).server
     ReferenceFolder(tmp_path).load(client.server, upgrade_downlink(state))

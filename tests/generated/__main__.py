@@ -17,7 +17,12 @@ from hypothesis.strategies import SearchStrategy
 
 from tests.generated.app import App
 from tests.generated.checking import Tally, check_app
-from tests.generated.drawing import draw_apps, draw_late_apps, draw_ordinary_apps
+from tests.generated.drawing import (
+    draw_apps,
+    draw_late_apps,
+    draw_ordinary_apps,
+    draw_troubled_apps,
+)
 from tests.generated.rules import (
     APPS_BY_CHECK,
     APPS_BY_RULE,
@@ -43,6 +48,7 @@ def _list_batches() -> Iterator[tuple[SearchStrategy[App], int]]:
             yield draw_apps(), _BATCH_SIZE
             yield apps, _BATCH_SIZE
             yield draw_late_apps(), _BATCH_SIZE // 2
+            yield draw_troubled_apps(), _BATCH_SIZE_OF_LONG_APPS
 
 
 class Soak:

@@ -34,6 +34,9 @@ MISHAPS = (
     *("repeated reply", "crash after reply", "eviction"),
     *NODE_CHANGES,
 )
+#: The mishaps that come from the app's own training, and that may strike all clients.
+#: They change the course of a run, so only `properties.recovery` checks such apps.
+TROUBLES = ("app error", "huge update", "non-finite update", "no examples")
 #: The values of `App.own_models` with which no client can guess another model.
 SECRET_MODELS = ("secret head", "groups", "turns")
 #: The norm of clipped updates; less than that of any ordinary update of a matrix.
@@ -101,10 +104,10 @@ class ArraySpec(Literal):
 class Mishap(Literal):
     """A fault in one round of a client; with FedBuff, in its job of that number.
 
-    ``kind`` is one of `MISHAPS` or `DELAYS`. A client that crashes has trained, but
-    does not save its Context, and one that diverges returns NaN. A restart precedes the
-    round, and an eviction follows it. `NODE_CHANGES` precede the round, or FedBuff's
-    version.
+    ``kind`` is one of `MISHAPS`, `DELAYS` or `TROUBLES`. A client that crashes has
+    trained, but does not save its Context, and one that diverges returns NaN. A restart
+    precedes the round, and an eviction follows it. `NODE_CHANGES` precede the round, or
+    FedBuff's version.
     """
 
     kind: str
@@ -168,12 +171,12 @@ class App(Literal):
     uplink: str = "auto"
     downlink: str | bool | None = None
     preset: str = "default"
-    replays: str | bool = "auto"
+    replays: bool = False
     polls: bool = False
     feedback: str = "ef"
     memory: str = "sum"
     has_memory_dir: bool = False
-    max_norm: float | None = 1000.0
+    max_norm: float | None = None
     shard_bytes: int | None = None
     num_threads: int = 1
     storage: str = "context"
@@ -228,12 +231,8 @@ class App(Literal):
         return is_shared and not misses and is_steady
 
     @property
-    def allows_replays(self) -> bool:
-        """Whether every client may see every model.
-
-        All generated strategies choose their own recipients, so "auto" forbids that.
-        """
-        return self.replays is True
+    def has_troubles(self) -> bool:
+        return any(mishap.kind in TROUBLES for mishap in self.mishaps)
 
     @property
     def has_lossless_auto(self) -> bool:

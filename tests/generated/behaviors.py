@@ -16,6 +16,8 @@ from tests.generated.app import CLIPPING_NORM, SECRET_MODELS, App, ArraySpec
 
 #: The arrays of a model, by their index in `App.arrays`.
 Model = dict[int, np.ndarray]
+#: In an app with troubles, a client starts again if an array has a larger entry.
+_MAX_SOUND_ENTRY = 10.0
 
 
 @dataclass(frozen=True)
@@ -190,6 +192,8 @@ def train_model(app: App, received: Model, client: int, round_: int) -> Model:
     trained: Model = {}
     for index, spec in enumerate(app.arrays):
         x = received[index] if index in received else _create_array(app, index)
+        if app.has_troubles and not (np.abs(x) < _MAX_SOUND_ENTRY).all():
+            x = _create_array(app, index)
         behavior = spec.select_behavior(client, round_)
         if spec.role == "text":
             y = np.array([f"round {round_} of client {client}"])
@@ -203,6 +207,19 @@ def train_model(app: App, received: Model, client: int, round_: int) -> Model:
             y = _count(spec, x.shape, round_ * (client + 1))
         trained[index] = y.reshape(-1) if spec.role == "flattened" else y
     return _clip_update(received, trained) if app.clips else trained
+
+
+def spoil_model(app: App, trained: Model, mishaps: set[str]) -> Model:
+    """Return what a client with these mishaps replies instead of its trained model."""
+    if "no examples" in mishaps:
+        return create_model(app)
+    x = trained[0].copy()
+    if "huge update" in mishaps:
+        # The squares of the last two sizes overflow in float32.
+        x += (1e4, 1e12, 1e20, 1e30)[app.seed % 4] * _draw_normal(app, x.shape, 6)
+    if "non-finite update" in mishaps:
+        x.flat[:: 1 + app.seed % 7] = (np.nan, np.inf, -np.inf)[app.seed % 3]
+    return trained | {0: x}
 
 
 def _clip_update(received: Model, trained: Model) -> Model:

@@ -25,6 +25,7 @@ from tests.generated.properties.nothing_left import check_leftovers
 from tests.generated.properties.one_mean import check_one_mean
 from tests.generated.properties.one_model import check_one_model
 from tests.generated.properties.quiet_rounds import check_quiet_rounds
+from tests.generated.properties.recovery import check_recovery
 from tests.generated.properties.same_calls import check_same_calls
 from tests.generated.properties.true_ledger import check_ledger
 
@@ -73,7 +74,7 @@ class Tally:
 
     num_apps: int = 0
     checks: dict[str, Counter[str]] = field(
-        default_factory=lambda: {name: Counter() for name in PROPERTIES}
+        default_factory=lambda: {name: Counter() for name in (*PROPERTIES, "recovery")}
     )
     reasons: Counter[str] = field(default_factory=Counter)
 
@@ -90,6 +91,9 @@ def check_app(app: App, tally: Tally | None = None) -> None:
     tally = Tally() if tally is None else tally
     tally.num_apps += 1
     try:
+        if app.has_troubles:
+            tally.checks["recovery"].update(check_recovery(app))
+            return
         record = observe_app(app)
         tally.reasons.update({row["reason"] for row in record.ledger.arrays()})
         for name, check in PROPERTIES.items():

@@ -11,7 +11,15 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import (
+    Array,
+    ArrayRecord,
+    Context,
+    Error,
+    Message,
+    MetricRecord,
+    RecordDict,
+)
 from flwr.client import Client, NumPyClient
 from flwr.clientapp import ClientApp
 
@@ -25,11 +33,25 @@ from fl_lowrank.clients import (
 )
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
+from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.generated.app import CRASHES, DELAYS, NODE_CHANGES, App
-from tests.generated.behaviors import Model, train_model
+from tests.generated.behaviors import Model, spoil_model, train_model
 from tests.generated.fleet import Fleet
 from tests.generated.record import Arrival, Call, Job, Node, Record, read_index
+
+
+class AppError(Exception):
+    """Raised by the training of a client with the mishap ``app error``."""
+
+
+def _report_app_error(message, context, call_next):
+    """Reply to an `AppError` as Flower does; the grid raises any other exception."""
+    try:
+        return call_next(message, context)
+    except AppError as error:
+        code = ErrorCode.CLIENT_APP_RAISED_EXCEPTION
+        return Message(Error(code, repr(error)), reply_to=message)
 
 
 def to_record(app: App, model: Model) -> ArrayRecord:
@@ -137,7 +159,11 @@ class Clients:
             return received, {"num-examples": 1}
         if "divergence" in job.mishaps:
             return {i: np.nan * x for i, x in received.items()}, {"num-examples": 1}
+        if "app error" in job.mishaps:
+            raise AppError("the data has not arrived yet")
         trained = train_model(self.app, received, client, round_) if trains else {}
+        if trains and self.app.has_troubles:
+            trained = spoil_model(self.app, trained, job.mishaps)
         call = job.call = Call(client, round_, job.model, received, received, trained)
         call.bytes_down = job.sizes[-1]
         call.unit = self.app.compute_unit(client, round_)
@@ -146,7 +172,8 @@ class Clients:
         if trains and call.unit and call.is_saved:
             node.last_saved = call
         self.record.calls.append(call)
-        examples = self.app.count_examples(client, round_)
+        is_idle = "no examples" in job.mishaps
+        examples = 0 if is_idle else self.app.count_examples(client, round_)
         return trained, {"num-examples": examples, "call": len(self.record.calls) - 1}
 
     @contextmanager
@@ -221,7 +248,7 @@ class Clients:
             return Message(content, reply_to=message)
 
         mods = [self.record.watch.outer_mod, compress, self.record.watch.inner_mod]
-        client_app = ClientApp(mods=mods if self.compresses else [])
+        client_app = ClientApp(mods=[_report_app_error, *mods * self.compresses])
         client_app.train()(handle)
         client_app.evaluate()(handle)
         client_app.query()(handle)

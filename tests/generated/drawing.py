@@ -16,6 +16,7 @@ from tests.generated.app import (
     OPTIMIZERS,
     SECRET_MODELS,
     SHARE_RATES,
+    TROUBLES,
     App,
     ArraySpec,
     Mishap,
@@ -67,7 +68,7 @@ _APPS = st.builds(
     ),
     downlink=_choose(None, True, True, "auto", "f16()", "topk(fraction=0.3)", weight=2),
     preset=_choose("default", "compact", "precise", weight=3),
-    replays=_choose("auto", True, True, False, weight=2),
+    replays=_choose(False, True, True, weight=3),
     polls=st.booleans(),
     feedback=_choose(
         *("ef", "ef(ahead=0)", "ef(ahead=1)", "ef(decay=0.5)", "plain"),
@@ -76,7 +77,7 @@ _APPS = st.builds(
     ),
     memory=_choose("sum", "per-node"),
     has_memory_dir=st.booleans(),
-    max_norm=_choose(1000.0, None, weight=4),
+    max_norm=_choose(None, 1000.0, weight=4),
     shard_bytes=_choose(None, 1, 1500, 5000, weight=4),
     num_threads=_choose(1, 2, weight=3),
     storage=_choose("context", "file", weight=3),
@@ -138,6 +139,46 @@ def draw_late_apps() -> st.SearchStrategy[App]:
         _choose(1, 2, 3),
         st.integers(0, 3),
         _choose(1, 2, 4),
+    )
+
+
+def draw_troubled_apps(*kinds: str, **choices: Sequence[Any]) -> st.SearchStrategy[App]:
+    """Draw apps with the default compressors, whose training fails for some rounds.
+
+    The first spell of trouble has one of the ``kinds``. The run lasts long enough for
+    any pause that doubles with each failure.
+    """
+
+    def trouble(app: App, first: tuple, others: list[tuple]) -> App:
+        mishaps = [
+            Mishap(kind, round_, client)
+            for kind, start, length, step in (first, *others)
+            for round_ in range(start, start + length)
+            for client in range(0, app.num_clients, step)
+        ]
+        num_rounds = 2 * max(mishap.round for mishap in mishaps) + 6
+        return replace(app, mishaps=tuple(mishaps), num_rounds=num_rounds)
+
+    def draw_spells(*kinds: str) -> st.SearchStrategy[tuple]:
+        steps = _choose(1, 2, 4)  # all clients, every second one, or only the first
+        return st.tuples(_choose(*kinds), _choose(1, 2, 3), _choose(1, 2, 3), steps)
+
+    usual = {
+        "uplink": ["auto"],
+        "downlink": ["auto", True],
+        "feedback": ["ef", "ef", "ef", "plain", "ef21"],
+        "max_norm": [None],
+        "rates": ["constant"],
+        "own_models": ["none"],
+        "shard_bytes": [None],
+        "num_threads": [1],
+        "resume_after": [0],
+    }
+    return st.builds(
+        trouble,
+        draw_ordinary_apps(**usual | choices),
+        draw_spells(*kinds or TROUBLES),
+        st.lists(draw_spells("restart", *TROUBLES), max_size=2),
     )
 
 

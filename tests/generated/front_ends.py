@@ -47,7 +47,7 @@ def list_settings(app: App) -> dict[str, Any]:
     if app.downlink is not None:
         downlink_rules["lossless rule"] = "identity()"
     default = PRESETS["default"]
-    settings = {
+    return {
         "uplink": _add_rules(app, app.uplink, default.uplink, uplink_rules),
         "downlink": _add_rules(app, app.downlink, default.downlink, downlink_rules),
         "preset": app.preset,
@@ -56,10 +56,8 @@ def list_settings(app: App) -> dict[str, Any]:
         "max_norm": app.max_norm,
         "exact": [app.name_array(i) for i in app.select_arrays("exact")],
         "personal": [app.name_array(i) for i in app.select_arrays("personal")],
+        "replays": app.replays,
     }
-    if app.replays != "auto":  # so that the other apps also run on release 0.9
-        settings["replays"] = app.replays
-    return settings
 
 
 def run_app(app: App, folder: Path, *, compresses: bool) -> Record:

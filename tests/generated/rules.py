@@ -188,7 +188,7 @@ _COMPRESSED = {
     "downlink": [True, "waterfill(nmse=0.02)", "topk(fraction=0.3)"],
     "shard_bytes": [None],
 }
-_PRIVATE = _COMPRESSED | {"replays": ["auto", False], "absent": [(1,), (1, 2), (2, 3)]}
+_PRIVATE = _COMPRESSED | {"replays": [False], "absent": [(1,), (1, 2), (2, 3)]}
 #: The choices of `draw_ordinary_apps` for isolation and restarts, by a label of the
 #: checks to be reached. Each suits every front end.
 FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
@@ -247,7 +247,7 @@ FLEET_CHOICES: dict[str, dict[str, list[Any]]] = {
         kind: _COMPRESSED
         | {
             "mishaps": _list_node_changes(kind),
-            "replays": ["auto", False],
+            "replays": [False],
             "own_models": ["none", "groups", "secret head"],
             "storage": ["file", "context"],
             "is_sampled": [False],

@@ -15,7 +15,7 @@ from flwr.serverapp import strategy as flower
 
 from fl_lowrank.strategies import FedBuff
 from tests.generated.behaviors import Model, create_model, edit_model, personalize_model
-from tests.generated.clients import to_model, to_record
+from tests.generated.clients import AppError, to_model, to_record
 from tests.generated.record import Job, Record
 from tests.generated.transport import ServerKilled
 
@@ -263,7 +263,7 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
         def aggregate_fit(self, server_round, results, failures):
             for failure in failures:  # Flower hides the exceptions of clients here
                 is_error = isinstance(failure, BaseException)
-                if is_error and not isinstance(failure, TimeoutError):
+                if is_error and not isinstance(failure, TimeoutError | AppError):
                     raise failure
             if server_round == fatal_round:
                 for _, result in results:

@@ -7,9 +7,14 @@ from functools import partial
 import pytest
 
 from fl_lowrank.plan.rules import Reason
-from tests.generated.app import App, ArraySpec, Mishap
+from tests.generated.app import TROUBLES, App, ArraySpec, Mishap
 from tests.generated.checking import PROPERTIES, Tally, check_app
-from tests.generated.drawing import draw_apps, draw_late_apps, draw_ordinary_apps
+from tests.generated.drawing import (
+    draw_apps,
+    draw_late_apps,
+    draw_ordinary_apps,
+    draw_troubled_apps,
+)
 from tests.generated.faults import FAULTS, insert_fault
 from tests.generated.rules import (
     APPS_BY_CHECK,
@@ -127,6 +132,13 @@ def test_late_clients_have_all_properties() -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), draw_late_apps(), 20, "late")
     assert len(tally.checks["late clients catch up"]) == 3
+
+
+@pytest.mark.parametrize("kind", TROUBLES)
+def test_apps_recover_from_their_own_troubles(kind: str) -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), draw_troubled_apps(kind), 4, kind)
+    assert tally.checks["recovery"]["savings"]
 
 
 def test_the_inserted_faults_still_fit_the_code() -> None:

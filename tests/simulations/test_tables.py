@@ -144,6 +144,7 @@ def test_gaps_keep_their_rows_in_a_long_table():
         (["21.5 kg/m2", "30 kg/m2"], [21.5, 30]),
         (["5%", ".5 %"], [0.5, 5]),
         (["0.1"], [0.1]),
+        (["\uff0d\uff12", "\uff17\uff0e\uff15"], [-2, 7.5]),  # in full width
     ],
 )
 def test_a_notation_is_read(cells, expected):

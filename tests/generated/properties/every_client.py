@@ -105,7 +105,7 @@ def _check_delta(app: App, call: Call, earlier: list[Call], last: int) -> str:
     """
     previous = earlier[last]
     starts = [previous.restored, previous.reference]
-    if app.allows_replays:
+    if app.replays:
         starts += [other.reference for other in earlier[last:]]
     distance = max(compute_distance(call.sent, start) for start in starts if start)
     error = compute_distance(call.sent, call.restored)

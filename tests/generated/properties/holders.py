@@ -16,7 +16,7 @@ from tests.generated.record import Arrival, Job, Record
 
 
 def check_holders(record: Record) -> Iterator[str]:
-    if record.app.allows_replays:
+    if record.app.replays:
         return
     for node in record.nodes:
         held = set[int]()

@@ -150,7 +150,7 @@ def check_isolation(record: Record) -> Iterator[str]:
                 for part, tensors in curious.decode(arrival):
                     found = to_model(tensors)
                     # The rule for the base of initial arrays also holds with replays.
-                    is_secret = part == "base" or not app.allows_replays
+                    is_secret = part == "base" or not app.replays
                     if is_secret and job.node is node:
                         jobs = record.sent_jobs[:number]
                         yield from _check_model(app, found, held, jobs, part)

@@ -49,7 +49,7 @@ def _check_refusals(record: Record) -> None:
         if in_context and "restart" in job.mishaps:
             out_of_step.add(job.client)
         has_other_state = job.mishaps.intersection(NODE_CHANGES) - {"reconnection"}
-        if has_other_state and record.app.allows_replays:  # which need no proof
+        if has_other_state and record.app.replays:  # which need no proof
             out_of_step.add(job.client)
         if job.num_refusals:
             require(job.client in out_of_step, "references differ", job)

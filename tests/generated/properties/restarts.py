@@ -13,7 +13,7 @@ from tests.generated.properties.history import list_turns
 from tests.generated.record import Job, Record
 
 #: Faults change the models, so later messages may be larger by this factor.
-_SIZE_SLACK = 1.5
+SIZE_SLACK = 1.5
 
 
 def check_participation(record: Record) -> Iterator[str]:
@@ -117,7 +117,7 @@ def check_savings(record: Record) -> Iterator[str]:
     }.items():
         largest = max(map(measure, usual))
         for job in settled:
-            is_small = measure(job) <= _SIZE_SLACK * largest + FRAMING_BYTES
+            is_small = measure(job) <= SIZE_SLACK * largest + FRAMING_BYTES
             where = f"{job}: {measure(job)} bytes instead of {largest}"
             require(is_small or not largest, f"the {link} stays large", where)
             yield "savings"
@@ -164,7 +164,7 @@ def check_storage(record: Record) -> Iterator[str]:
         where = f"round {round_}: {count} instead of {limit}"
         require(count <= limit, "the server keeps too many models", where)
         # Unconfirmed links are smaller than their model, and replays take two models.
-        total = 2 * limit + (2 if app.allows_replays else 0)
+        total = 2 * limit + (2 if app.replays else 0)
         where = f"round {round_}: {sum(files) / model_bytes:.1f} models"
         require(sum(files) <= total * model_bytes, "the server keeps old links", where)
         yield "stored models" if app.num_connected is None else "departed clients"

@@ -37,7 +37,7 @@ _NUMBER = re.compile(
 _MAX_LENGTH = 100
 _CHUNKS_AT_ONCE = 16
 # `float` would read 2024_01 as 202401.
-_PLAIN = str.maketrans("_\u2212\u2019\xa0\u2009\u202f", "~-'   ")
+_PLAIN = str.maketrans("_\u2212\uff0d\uff0e\u2019\xa0\u2009\u202f", "~--.'   ")
 #: Translations that make the point the decimal mark, by the mark of the text.
 _TRANSLATIONS = {".": _PLAIN, ",": _PLAIN | str.maketrans(".,", ",.")}
 

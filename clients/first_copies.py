@@ -51,7 +51,7 @@ def replace_first_copies(
             first is not None
             and _compute_checksum(sample_entries(x)) == first[0]
             and not is_equal(x, received[name])
-            and _compute_checksum(x) == first[1]
+            and (_compute_checksum(x) == first[1] or _is_half_copy(x, first[1]))
             and _is_near(x, received[name])
         )
 
@@ -60,6 +60,13 @@ def replace_first_copies(
 
 def _compute_checksum(x: NDArray[Any]) -> int:
     return crc32(np.ascontiguousarray(x).data)
+
+
+def _is_half_copy(x: NDArray[Any], checksum: int) -> bool:
+    """Return whether an array has the values of a first copy in float16."""
+    with np.errstate(over="ignore"):
+        half = x.astype(np.float16)
+    return _compute_checksum(half) == checksum and is_equal(half, x)
 
 
 def _is_near(x: NDArray[Any], received: NDArray[Any]) -> bool:

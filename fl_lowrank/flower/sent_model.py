@@ -113,6 +113,12 @@ class SentModel(Model):
         """
         manifest = reply.manifest
         layout = manifest.layout(self.layout)
+        widened = {
+            name: TensorLayout(t.shape, torch.float32)
+            for name, t in layout.items()
+            if name in manifest.widened and t.dtype == torch.float16
+        }
+        layout |= widened
         new = sum(t.numel for t in manifest.new.values())
         size = max(sum(t.numel for t in self.layout.values()), len(reply.exact))
         most = max(_MAX_NEW_FACTOR * size, _MAX_NEW)
@@ -140,6 +146,7 @@ class SentModel(Model):
         listed = {r.prefix + name for r in manifest.records for name in r.names}
         strange |= manifest.renamed.keys() - listed
         strange |= manifest.complex - manifest.new.keys()
+        strange |= manifest.widened - (widened.keys() - manifest.new.keys())
         if strange:
             msg = (
                 f"reply: its manifest does not match the model in {sorted(strange)[:3]}"

@@ -12,13 +12,12 @@ from numpy.lib import format as npy
 from numpy.typing import NDArray
 
 from ..errors import InputError, SettingError, WireError
-from ..flower.conversions import holds_numbers, views_of
+from ..flower.conversions import holds_numbers, views_of, widen_half
 from ..flower.internals import NUMPY
 from ..flower.npy import parse_header
 from ..plan.facts import APPENDED, Patterns
 from ..plan.relations import find_companions
 
-_COUNTER = ".num_batches_tracked"
 #: The shapes of a model's arrays; None for an array whose length may vary freely.
 Shapes: TypeAlias = tuple[tuple[int, ...] | None, ...]
 
@@ -67,9 +66,9 @@ class ModelNamer:
     exactly, since they may hold anything. Control variates, which repeat the model's
     shapes, are the exception.
 
-    Legacy strategies often change dtypes: FedAdam returns float64, and averaging turns
-    counters into floats. This would double the byte budget and restart the downlink. As
-    in the Message API, floats and counters are therefore sent in their initial dtypes.
+    Legacy strategies such as FedAdam return float64. This would double the byte budget
+    and restart the downlink. As in the Message API, floats are therefore sent in their
+    initial dtypes, or in float32 once a float16 array has become wider.
 
     Parameters
     ----------
@@ -112,9 +111,9 @@ class ModelNamer:
         )
         for array, (name, dtype) in zip(arrays, self._forms[shapes], strict=True):
             are_floats = array.dtype.startswith("float") and dtype.startswith("float")
-            may_convert = are_floats or name.endswith(_COUNTER)
-            if restores_dtypes and may_convert and array.dtype != dtype:
-                array = Array(array.numpy().astype(dtype))
+            wide = widen_half(dtype)
+            if restores_dtypes and are_floats and array.dtype not in (dtype, wide):
+                array = Array(array.numpy().astype(wide))
             # Other names are those of BatchNorm statistics, which are exact already.
             if (
                 len(named) >= count
@@ -151,7 +150,7 @@ def name_statistics(arrays: Sequence[NDArray[Any]]) -> list[str]:
             names[vectors[-2]] += ".running_mean"
             names[vectors[-1]] += ".running_var"
             if has_counter:
-                names[after] += _COUNTER
+                names[after] += ".num_batches_tracked"
             vectors, has_counter = vectors[:-4], False
     return names
 

@@ -39,6 +39,15 @@ DTYPES: dict[int, torch.dtype] = {
     9: torch.bool,
 }
 DTYPE_CODES = {dtype: code for code, dtype in DTYPES.items()}
+#: The dtypes of a model's arrays, by their names in NumPy. A complex array consists of
+#: pairs of floats, and an array of any other dtype of bytes; see `flower.conversions`.
+ARRAY_DTYPES: dict[str, torch.dtype] = {
+    name: getattr(torch, name)
+    for name in (
+        *("bool", "float16", "float32", "float64"),
+        *("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
+    )
+}
 #: A message, or a zero-copy view of a part of one.
 Buffer: TypeAlias = bytes | memoryview
 

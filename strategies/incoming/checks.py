@@ -7,39 +7,48 @@ in common, however, is the app's own affair.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fl_lowrank.errors import DivergenceError, WireError
+from fl_lowrank.flower.conversions import widen_half
 from fl_lowrank.model.corrections import Correction
+from fl_lowrank.plan.values import changes_by_more
 from fl_lowrank.sampling import Arrays
 
-#: No genuine array has entries of this magnitude, unless it had them before.
+#: No update of trained weights has this norm.
 _MAX_PLAUSIBLE = 1e18
 
 
-def find_degenerate_arrays(sent: Arrays, returned: Arrays) -> frozenset[str]:
-    """Return the arrays in which ordinary values have become NaN, infinite or huge.
+def find_degenerate_arrays(
+    sent: Arrays, returned: Arrays, weights: Collection[str] = ()
+) -> frozenset[str]:
+    """Return the arrays in which finite values have become NaN or infinite.
 
-    A value is also too large if it overflows the dtype that the array was sent in. No
-    stricter test applies, because counters and running statistics may differ widely
-    between clients.
+    A value that overflows the dtype that the model will have counts as infinite. Sums
+    and counters may hold any other value, so only ``weights`` can be implausibly large.
     """
     names = set()
     for name, x in returned.items():
-        old = sent.get(name, np.empty(0)).reshape(-1)
-        limit = _MAX_PLAUSIBLE
-        if old.dtype.kind == "f":
-            limit = min(limit, float(np.finfo(old.dtype).max))
-        if not x.size or (-limit <= float(x.min()) and float(x.max()) <= limit):
+        if not x.size:
             continue
-        # Entries that were out of range before, as in an attention mask, may stay so.
-        is_resized = len(old) != x.size
-        if is_resized or (_are_within(old, limit) & ~_are_within(x, limit)).any():
+        old = sent.get(name, np.empty(0))
+        limit = float(np.finfo(np.float64).max)
+        if old.dtype.kind == "f":
+            limit = float(np.finfo(widen_half(old.dtype.name)).max)
+        is_resized = old.size != x.size
+        # Entries that were not finite before, as in an attention mask, may stay so.
+        if not (-limit <= float(x.min()) and float(x.max()) <= limit) and (
+            is_resized or (_are_within(old, limit) & ~_are_within(x, limit)).any()
+        ):
             names.add(name)
+        elif name in weights:
+            old = old.reshape(x.shape) if not is_resized else np.zeros_like(x)
+            if changes_by_more(old, x, _MAX_PLAUSIBLE):
+                names.add(name)
     return frozenset(names)
 
 
@@ -72,7 +81,7 @@ def find_diverged(
         if strange := [name for name in sorted(names) if counts[name] <= most]:
             msg = (
                 f"array {strange[0]!r}: finite values have become NaN, infinite or "
-                "larger than 1e18; check whether the client's training has diverged"
+                "implausibly large; check whether the client's training has diverged"
             )
             yield i, DivergenceError(msg)
 

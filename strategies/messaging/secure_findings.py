@@ -14,7 +14,7 @@ class SecureFindings(NamedTuple):
     rounding : float, optional
         Flower's largest rounding error in the last mean; None before the first one.
     integers : frozenset of str
-        The arrays that were no floats in the first model. Flower widens them.
+        The arrays that were no floats in an earlier model. Flower widens them.
     untracked : frozenset of str
         The arrays from whose mean the downlink's error could once not be removed.
     """

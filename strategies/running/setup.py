@@ -90,7 +90,8 @@ def create_downlink(
         clients=references,
     )
     if settings.resume is not None and stored is not None:
-        ReferenceFolder(settings.resume, settings.who).load(server, stored)
+        folder = ReferenceFolder(settings.resume, settings.who)
+        folder.load(server, stored, checkpoint["secure"]["integers"])
     return CompressedDownlink(
         server,
         state.advice,

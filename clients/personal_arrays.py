@@ -168,7 +168,7 @@ def _check_whole_list(
     )
     if has_resized_layers and len(answer.names) <= len(record.names):
         return
-    shapes = {old[name] for name in own}
+    shapes = {old[name] for name in own | resized}
     vacated = {old[name] for name in own & resized}
     for name in sorted(pairs.keys() - own):
         if new[name] in vacated or (

@@ -11,7 +11,6 @@ from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.clients import CompressionMod, ConsensusMod
 from fl_lowrank.flower.coalescing import KEY, coalesce, is_coalesced, separate
 from fl_lowrank.flower.internals import Mod
-from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.research.consensus import CONSENSUS_KEY
 from fl_lowrank.strategies.nodes.registration import Registrar
 from fl_lowrank.strategies.nodes.registry import ClientRegistry
@@ -49,11 +48,6 @@ def test_coalescing_requires_a_library_mod_to_be_first() -> None:
     both = app_with(CompressionMod(), ConsensusMod())
     assert reads_coalesced(both)
     assert reads_coalesced(both, CONSENSUS_KEY)
-
-
-def test_preceding_mod_does_not_lower_the_protocol_version() -> None:
-    capabilities = capabilities_of(app_with(message_size_mod, CompressionMod()))
-    assert capabilities.protocol_version == NEWEST
 
 
 def test_mod_on_a_single_function_does_not_enable_coalescing() -> None:

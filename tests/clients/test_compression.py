@@ -118,7 +118,7 @@ def test_unrequested_moments_are_not_sent(
     run_log._logged.clear()
     client = MomentsClient()
     for seq in (1, 2):
-        answer = client.serve(request_id=(1, seq), protocol_version=2)
+        answer = client.serve(request_id=(1, seq))
         assert list(answer.content.array_records) == ["arrays"]
         assert reply_in(answer).manifest.records == ()
     text = (
@@ -129,7 +129,7 @@ def test_unrequested_moments_are_not_sent(
 
 
 def test_an_app_may_exchange_moments_by_itself() -> None:
-    asked = message(request(protocol_version=2).pack())
+    asked = message(request().pack())
     asked.content["moments"] = ArrayRecord({"first/w": Array(BEFORE)})
     records = reply_in(MomentsClient().answer(asked)).manifest.records
     assert [record.key for record in records] == ["arrays", "moments"]

@@ -31,7 +31,7 @@ needs_no_gpu = pytest.mark.skipif(torch.cuda.is_available(), reason="has a CUDA 
 
 def make_request(codec: str) -> Request:
     head = TRAIN, bytes(16), 1, (1, 1), 0, 5, 1.0, 1e10
-    return Request(*head, codec, protocol_version=5)
+    return Request(*head, codec)
 
 
 def layers(count: int, numel: int) -> dict[str, torch.Tensor]:

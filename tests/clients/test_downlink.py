@@ -13,10 +13,10 @@ import torch
 
 from fl_lowrank.clients import FileHome
 from fl_lowrank.clients.storage import default
-from fl_lowrank.compat.requests import sealed
 from fl_lowrank.downlink.message import MAX_LINKS, Broadcast, StoredDelta
 from fl_lowrank.downlink.reference_model import apply_delta
 from fl_lowrank.model.codec import ModelCodec
+from fl_lowrank.wire.framing import checksum
 from fl_lowrank.wire.requests import EVALUATE
 from tests.support.downlink_client import (
     CHAIN,
@@ -37,6 +37,10 @@ from tests.support.mod_requests import (
 )
 
 APP_STEP = np.linspace(1, 2, 64, dtype=np.float32)
+
+
+def sealed(body: bytes) -> bytes:
+    return body + checksum(body)
 
 
 def test_the_update_is_relative_to_the_reconstructed_model() -> None:

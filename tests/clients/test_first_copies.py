@@ -17,7 +17,6 @@ from fl_lowrank.clients import CompressedClient, ContextHome, FileHome
 from fl_lowrank.downlink.message import Broadcast, StoredDelta
 from fl_lowrank.downlink.reference_model import ZERO_MODEL, fingerprint
 from fl_lowrank.model.codec import ModelCodec, layout_of
-from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.rng import Rng
 from fl_lowrank.sampling import sample_entries
 from fl_lowrank.strategies import Compressed
@@ -56,7 +55,7 @@ class KeepingClient(DownlinkClient):
             exact=NO_EXACT,
             manifest=Manifest(new=LAYOUT),
         )
-        return self.send(sent.pack(), purpose=purpose, protocol_version=NEWEST)
+        return self.send(sent.pack(), purpose=purpose)
 
     def train(self, x: np.ndarray) -> np.ndarray:
         """Return the change that the client reports for a model."""

@@ -157,7 +157,7 @@ def test_exact_array_needs_no_importance_weights() -> None:
 
     client = Pruning()
     uplink = "md_weighted_greedy(k=3, steps=9)"
-    answer = client.serve(uplink, protocol_version=4)
+    answer = client.serve(uplink)
     assert reply_in(answer).manifest.plans["w"].mode is Mode.EXACT
     assert "w/weights" not in client.memory.state
 
@@ -307,7 +307,7 @@ def test_mod_adds_no_metric_record(names: list[str]) -> None:
     client = Client()
     client.metrics = {name: MetricRecord() for name in names}
     # A custom strategy may not need the number of examples.
-    answer = client.serve(needs_individual_update=True, protocol_version=2, weight=1.0)
+    answer = client.serve(needs_individual_update=True, weight=1.0)
     assert reply_in(answer).lossy
     assert [*answer.content.metric_records] == names
 

@@ -17,7 +17,6 @@ from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.findings import Finding
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.protocol_versions import NEWEST, PLANS, TIED
 from fl_lowrank.wire.requests import TRAIN, Request
 from tests.support.random_arrays import noise
 
@@ -32,7 +31,6 @@ REQUEST = Request(
     1e10,
     "*: topk(k=1)",
     "ef",
-    protocol_version=NEWEST,
 )
 Arrays = Mapping[str, NDArray[np.generic]]
 W = noise(0, (30, 20))
@@ -112,11 +110,8 @@ def test_an_array_is_coded_against_its_source() -> None:
     sent = {"a": W, "b": noise(1, W.shape)}
     trained = {"a": 1.01 * sent["b"]}
     assert plan(sent, trained) == {"b": ArrayPlan(Mode.COMPRESSED, Reason.DEFAULT, "b")}
-    for request in (
-        replace(REQUEST, protocol_version=TIED),
-        replace(REQUEST, feedback="ef21"),
-    ):
-        assert plan(sent, trained, request) == {"a": ArrayPlan(Mode.EXACT, Reason.COPY)}
+    request = replace(REQUEST, feedback="ef21")
+    assert plan(sent, trained, request) == {"a": ArrayPlan(Mode.EXACT, Reason.COPY)}
 
 
 def test_control_variates_are_lossless_while_they_are_zero() -> None:
@@ -188,15 +183,6 @@ def test_the_decoded_values_decide_whether_a_positive_array_is_encoded_again(
     )
     assert planner.plans[name].reason == expected
     assert planner.collect_findings()[name].reason == expected
-
-
-def test_a_pruned_array_is_exact_for_a_server_that_cannot_read_masks() -> None:
-    request, findings = replace(REQUEST, protocol_version=PLANS), {}
-    for sent, expected in ((W, "pruned"), (PRUNED, "pruned"), (W, "pruned")):
-        assert reasons({"w": sent}, {"w": 0.9 * PRUNED}, request, findings) == {
-            "w": expected
-        }
-    assert reasons({"w": PRUNED}, {"w": W}, request, findings) == {"w": "default"}
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ import torch
 from fl_lowrank.clients import ContextHome, FileHome
 from fl_lowrank.clients.storage import state_format
 from fl_lowrank.downlink import reference_model
-from fl_lowrank.protocol_versions import NEWEST
 from fl_lowrank.wire.manifest import Manifest
 from fl_lowrank.wire.requests import EVALUATE
 from tests.support.downlink_client import CHAIN, LAYOUT, SECOND, DownlinkClient
@@ -67,7 +66,7 @@ def test_training_detects_damage_that_an_evaluation_has_not_read(
 def test_a_reference_is_fingerprinted_once_after_a_change_of_layout() -> None:
     client = DownlinkClient()
     client.start()
-    end = reference_model.fingerprint(SECOND, NEWEST)
+    end = reference_model.fingerprint(SECOND, is_quick=True)
     sent = replace(CHAIN, reference=end, manifest=Manifest(new=LAYOUT), continues=True)
     with patch.object(
         reference_model, "bytes_of", wraps=reference_model.bytes_of

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from dataclasses import replace
 from itertools import combinations, permutations, product
 from unittest.mock import patch
@@ -316,7 +317,7 @@ def test_no_legacy_result_holds_personal_arrays(tensor_type, code, examples):
         def fit(self, ins):
             return FitRes(Status(code, ""), Parameters(own, tensor_type), examples, {})
 
-    request = replace(REQUEST, personal=("1",)).pack()
+    request = replace(REQUEST, run_id=secrets.token_bytes(16), personal=("1",)).pack()
     model = wire.pack_model(ArrayRecord([W, A]))
     sent = Parameters(wire.pack_request("a", request, model), wire.REQUEST_TYPE)
     result = CompressedClient(Site()).fit(FitIns(sent, {}))

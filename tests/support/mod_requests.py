@@ -17,6 +17,7 @@ from flwr.app import (
 )
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.strategies.incoming.matching import refusal_to_error
 from fl_lowrank.tools.testing.transport import (
     acting_as_client,
     become_server,
@@ -80,8 +81,9 @@ class Client:
         return Message(RecordDict(content), reply_to=message)
 
     def answer(self, asked: Message) -> Message:
+        """Return the reply, in which a refusal is an error, as on the server."""
         with acting_as_client(RUN, NODE):
-            return self.mod(asked, self.context, self.app)
+            return refusal_to_error(self.mod(asked, self.context, self.app))
 
     def serve(self, **changes: object) -> Message:
         return self.answer(message(request(**changes).pack()))

@@ -42,7 +42,7 @@ def train_array(name: str, received: np.ndarray, partition: int) -> np.ndarray:
     rng = np.random.default_rng((partition, len(name)))
     if received.dtype == bool:
         return received
-    if received.dtype.kind == "i":
+    if INITIAL[name].dtype.kind == "i":
         return np.asarray(received + np.asarray(partition + 1, received.dtype))
     moved = received + 0.1 * rng.random(received.shape)
     return np.asarray(moved, received.dtype)
@@ -67,14 +67,15 @@ def run(strategy: Compressed, num_rounds: int = 1) -> Result:
 
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 @pytest.mark.parametrize("uplink", ["identity()", COARSE, "powersgd(rank=1)"])
-def test_every_array_keeps_name_order_shape_and_dtype(
+def test_only_changed_integers_get_another_dtype(
     uplink: str, feedback: str
 ) -> None:
     result = run(Compressed(FedAvg(), uplink, feedback, seed=0), num_rounds=3)
     assert list(result.arrays) == list(INITIAL)
     for name, array in result.arrays.items():
         value = array.numpy()
-        assert (value.dtype, value.shape) == (INITIAL[name].dtype, INITIAL[name].shape)
+        dtype = np.float64 if INITIAL[name].dtype.kind == "i" else INITIAL[name].dtype
+        assert (value.dtype, value.shape) == (dtype, INITIAL[name].shape)
 
 
 def test_identity_uplink_returns_the_mean_of_every_array() -> None:

@@ -35,7 +35,7 @@ class Outcome:
     rounds: list = field(default_factory=list)
 
 
-def run(front_end, initial, train, settings, *, strategy="FedAvg", num_rounds=3):
+def run(front_end, initial, train, settings, *, strategy="FedAvg", num_rounds=3, memory="auto"):
     """Run ``train(model, site, round)``; with ``settings=None``, on plain Flower."""
     outcome, is_plain = Outcome(), settings is None
 
@@ -50,7 +50,7 @@ def run(front_end, initial, train, settings, *, strategy="FedAvg", num_rounds=3)
         def fit(self, parameters, config):
             return *answer(parameters, self.site, config["round"]), {}
 
-    app = ClientApp(mods=[] if is_plain else [CompressionMod()])
+    app = ClientApp(mods=[] if is_plain else [CompressionMod(memory=memory)])
 
     @app.train()
     def reply(message, context):
@@ -73,7 +73,7 @@ def run(front_end, initial, train, settings, *, strategy="FedAvg", num_rounds=3)
         sites = [Site(i).to_client() for i in range(NUM_SITES)]
         if not is_plain:
             wrapper = Compressed(wrapper, **settings)
-            sites = [CompressedClient(c, name=i) for i, c in enumerate(sites)]
+            sites = [CompressedClient(c, name=i, memory=memory) for i, c in enumerate(sites)]
         proxies = legacy_runs.proxies_of(sites)
         outcome.final, _ = legacy_runs.train(wrapper, proxies, num_rounds)
     else:
@@ -234,17 +234,23 @@ def test_one_sites_exploded_weights_are_rejected_and_leave_no_residual(front_end
     assert compute_ratio(ours, "up") > 3
 
 
-@pytest.mark.parametrize("front_end", FRONT_ENDS)
-def test_a_run_whose_dtypes_have_widened_resumes_twice(front_end, tmp_path):
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
+@pytest.mark.parametrize("passes_last_model", [False, True])
+def test_a_run_whose_dtypes_have_widened_resumes_twice(
+    front_end, passes_last_model, tmp_path
+):
     def train(model, site, round_):
         counts = np.random.default_rng([site, round_]).poisson(30, 400)
         key = model[2].astype("u4")
         return [step(model[0].astype("f"), site, round_), model[1] + counts, key]
 
     initial = [W.astype("e"), np.zeros(400, np.int64), np.array([0, 64], "u4")]
-    settings = {"checkpoint": tmp_path / "run", "resume": tmp_path / "run", "seed": 0}
     whole = run(front_end, initial, train, {"seed": 0}, num_rounds=4)
+    settings = {"checkpoint": tmp_path / "run", "seed": 0}
     for num_rounds in 2, 3, 4:
-        resumed = run(front_end, initial, train, settings, num_rounds=num_rounds)
+        resumed = run(front_end, initial, train, settings, num_rounds=num_rounds, memory=str(tmp_path))
+        settings["resume"] = settings["checkpoint"]
+        initial = resumed.final if passes_last_model else initial
     check_last_arrays(whole, resumed)
     assert resumed.final[0].dtype == np.float32
+    assert compute_ratio(resumed, "down") > 0.8 * compute_ratio(whole, "down")

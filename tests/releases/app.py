@@ -6,10 +6,9 @@ and clients exchange only Flower's protobuf bytes.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
@@ -31,19 +30,9 @@ except ImportError:  # in the first releases
     from simulations.loopback import LoopbackGrid
 
 NUM_CLIENTS = 2
-#: If this environment variable is not empty, the model starts small and in float64.
-SMALL_VARIABLE = "RELEASE_APP_IS_SMALL"
 Model: TypeAlias = dict[str, np.ndarray]
 #: Delivers a request to a client, by its index and the method; returns the reply.
 Deliver: TypeAlias = Callable[[int, str, bytes], bytes]
-
-
-class Outcome(NamedTuple):
-    """The final model, and the size of all messages in each direction."""
-
-    model: Model
-    bytes_up: int
-    bytes_down: int
 
 
 def initial_model() -> Model:
@@ -51,10 +40,7 @@ def initial_model() -> Model:
     rng = np.random.default_rng(0)
     shapes = {"embedding": (200, 96), "weight": (96, 128), "frozen": (32, 32)}
     shapes |= {"bn.weight": (16,), "bn.bias": (16,), "bn.running_mean": (16,)}
-    dtype = "f4"
-    if os.environ.get(SMALL_VARIABLE):
-        shapes["embedding"], dtype = (20, 96), "f8"
-    model = {n: rng.normal(size=shape).astype(dtype) for n, shape in shapes.items()}
+    model = {n: rng.normal(size=shape).astype("f4") for n, shape in shapes.items()}
     return model | {
         "bn.running_var": np.ones(16, "f4"),
         "bn.num_batches_tracked": np.array(0),
@@ -77,15 +63,6 @@ def train_locally(model: Model, index: int) -> Model:
         "bn.num_batches_tracked": np.asarray(model["bn.num_batches_tracked"] + 3),
         "head": trained["embedding"].copy(),
     }
-
-
-def train_uncompressed(num_rounds: int) -> Model:
-    """Compute the result of FedAvg with NumPy alone."""
-    model = initial_model()
-    for _ in range(num_rounds):
-        trained = [train_locally(model, i) for i in range(NUM_CLIENTS)]
-        model = {n: np.mean([t[n] for t in trained], axis=0) for n in model}
-    return model
 
 
 def to_record(model: Model) -> ArrayRecord:
@@ -241,6 +218,14 @@ APIS = {
     "message": (start_clients, run_server),
     "legacy": (start_legacy_clients, run_legacy_server),
 }
+
+
+def train(
+    api: str, folder: Path, settings: Mapping[str, Any], num_rounds: int
+) -> Model:
+    """Train with clients whose state is in `folder`, and return the final model."""
+    start, run = APIS[api]
+    return run(start(folder), settings, num_rounds)
 
 
 def distance(a: Model, b: Model) -> float:

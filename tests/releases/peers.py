@@ -1,4 +1,4 @@
-"""Run the server or the clients of ``app.py`` with the code of an earlier release.
+"""Run servers and clients with the code of an earlier release.
 
 A release runs in one subprocess for all runs of a test, since imports take seconds.
 """
@@ -15,37 +15,19 @@ import sys
 import tarfile
 import threading
 import traceback
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import IO, Any
 
 import pytest
-from flwr.app import RecordDict
 
-from tests.releases import changing_client
-from tests.releases.app import APIS, Deliver, Model, Outcome
+from tests.releases.app import Deliver
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("clients", "fl_lowrank", "simulations", "strategies")
-
-
-class Peer:
-    """Runs servers and clients with the code that this process has imported."""
-
-    def start_clients(self, api: str, folder: Path) -> None:
-        """Replace the clients with new ones, whose state is in `folder`."""
-        self._deliver = APIS[api][0](folder)
-
-    def deliver(self, index: int, method: str, data: bytes) -> bytes:
-        """Return a client's reply to a request."""
-        return self._deliver(index, method, data)
-
-    def run_server(
-        self, api: str, settings: Mapping[str, Any], num_rounds: int, deliver: Deliver
-    ) -> Model:
-        """Train with the clients behind `deliver`, and return the final model."""
-        return APIS[api][1](deliver, settings, num_rounds)
 
 
 class _Pipe:
@@ -76,11 +58,11 @@ class _Pipe:
         self._writer.flush()
 
 
-class _Release(Peer, logging.Handler):
+class _Release(logging.Handler):
     """The subprocess's end. It collects the warnings of Flower's log."""
 
     def __init__(self, pipe: _Pipe) -> None:
-        logging.Handler.__init__(self, logging.WARNING)
+        super().__init__(logging.WARNING)
         self._pipe = pipe
         self._warnings: list[str] = []
 
@@ -91,97 +73,42 @@ class _Release(Peer, logging.Handler):
         warnings, self._warnings = self._warnings, []
         return warnings
 
-    def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
-        return changing_client.answer(*arguments)
-
-    def pickle_strategy(self, inner: object, settings: Mapping[str, Any]) -> bytes:
-        """Pickle a wrapper whose uplink has been read from another one."""
-        from fl_lowrank.strategies import Compressed
-
-        uplink = Compressed(inner, preset="compact").uplink
-        return pickle.dumps(Compressed(inner, uplink, **settings))
-
-    def separate(self, content: RecordDict) -> RecordDict:
-        from fl_lowrank.flower.coalescing import separate
-
-        return separate(content)
-
-    def set_variable(self, name: str, value: str) -> None:
-        os.environ[name] = value
-
     def locate_packages(self) -> set[Path]:
-        return {Path(sys.modules[name].__file__).parents[1] for name in PACKAGES}
+        return {Path(import_module(name).__file__).parents[1] for name in PACKAGES}
 
-    def run_relayed_server(self, *arguments: Any) -> Model:
+    def call(self, function: Callable[..., Any], *arguments: object) -> Any:
+        return function(*arguments)
+
+    def run_server(self, function: Callable[..., Any], *arguments: object) -> Any:
         lock = threading.Lock()
 
-        def relay(*request: object) -> bytes:
+        def deliver(*request: object) -> bytes:
             with lock:  # the pipe carries one call at a time
-                return self._pipe.call("relay", *request, target=self)
+                return self._pipe.call("deliver", *request, target=self)
 
-        return self.run_server(*arguments, relay)
+        return function(deliver, *arguments)
 
 
-class OldPeer(Peer):
-    """Runs servers and clients in the subprocess of an earlier release."""
+class OldPeer:
+    """Calls functions of the tests in the subprocess of an earlier release."""
 
-    def __init__(self, commit: str, pipe: _Pipe) -> None:
-        self.commit = commit
+    def __init__(self, pipe: _Pipe) -> None:
         self._pipe = pipe
 
-    def start_clients(self, api: str, folder: Path) -> None:
-        self._pipe.call("start_clients", api, folder)
-
-    def pickle_strategy(self, inner: object, **settings: Any) -> bytes:
-        return self._pipe.call("pickle_strategy", inner, settings)
-
-    def deliver(self, index: int, method: str, data: bytes) -> bytes:
-        return self._pipe.call("deliver", index, method, data)
+    def call(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Return the result of a module's function."""
+        return self._pipe.call("call", function, *arguments)
 
     def run_server(
-        self, api: str, settings: Mapping[str, Any], num_rounds: int, deliver: Deliver
-    ) -> Model:
-        self.relay = deliver
-        arguments = api, settings, num_rounds
-        return self._pipe.call("run_relayed_server", *arguments, target=self)
-
-    def answer(self, *arguments: Any) -> tuple[bytes, Model | None]:
-        """Call `changing_client.answer` with the release's code."""
-        return self._pipe.call("answer", *arguments)
-
-    def separate(self, content: RecordDict) -> RecordDict:
-        """Restore a coalesced message's records, as the release's two ends do."""
-        return self._pipe.call("separate", content)
-
-    def set_variable(self, name: str, value: str) -> None:
-        """Set an environment variable in the release's process."""
-        self._pipe.call("set_variable", name, value)
+        self, function: Callable[..., Any], deliver: Deliver, *arguments: object
+    ) -> Any:
+        """Call a server's function there, with clients that run in this process."""
+        clients = SimpleNamespace(deliver=deliver)
+        return self._pipe.call("run_server", function, *arguments, target=clients)
 
     def take_warnings(self) -> list[str]:
         """Return the warnings that the release has logged since the last call."""
         return self._pipe.call("take_warnings")
-
-
-def train(
-    server: Peer,
-    clients: Peer,
-    api: str,
-    folder: Path,
-    settings: Mapping[str, Any],
-    num_rounds: int,
-) -> Outcome:
-    """Train with the server of one peer and the clients of another, or of the same."""
-    sizes, lock = [], threading.Lock()
-
-    def deliver(index: int, method: str, data: bytes) -> bytes:
-        with lock:  # servers may call clients from several threads
-            reply = clients.deliver(index, method, data)
-        sizes.append((len(reply), len(data)))
-        return reply
-
-    clients.start_clients(api, folder)
-    model = server.run_server(api, settings, num_rounds, deliver)
-    return Outcome(model, *map(sum, zip(*sizes, strict=True)))
 
 
 @contextmanager
@@ -198,13 +125,13 @@ def start_release(commit: str, folder: Path) -> Iterator[OldPeer]:
         try:
             pipe = _Pipe(process.stdout, process.stdin)
             assert pipe.call("locate_packages") == {folder.resolve()}
-            yield OldPeer(commit, pipe)
+            yield OldPeer(pipe)
         finally:
             process.kill()
 
 
-def read_commit(commit: str, command: list[str], paths: Iterable[str]) -> bytes:
-    """Return the output of a git command; skip the test if git lacks the commit."""
+def unpack_commit(commit: str, folder: Path) -> None:
+    """Write a commit's packages to `folder`; skip the test if git lacks the commit."""
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run(
@@ -215,24 +142,7 @@ def read_commit(commit: str, command: list[str], paths: Iterable[str]) -> bytes:
             f"needs git and the commit {commit}; use a clone with the whole history "
             "(git fetch --unshallow)"
         )
-    return subprocess.check_output([*git, *command, commit, *paths])
-
-
-def list_modules(commit: str) -> Iterator[str]:
-    """Yield the modules of a commit, under their paths in a clone and in a wheel."""
-    files = read_commit(
-        commit, ["ls-tree", "-r", "--name-only"], [*PACKAGES, "compare"]
-    )
-    for file in files.decode().splitlines():
-        if file.endswith(".py"):
-            name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-            yield name
-            if name.startswith(("clients", "compare", "strategies")):
-                yield f"fl_lowrank.{name}"
-
-
-def unpack_commit(commit: str, folder: Path) -> None:
-    archive = read_commit(commit, ["archive"], PACKAGES)
+    archive = subprocess.check_output([*git, "archive", commit, *PACKAGES])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from 3.11.4
         tar.extractall(folder)

@@ -1,0 +1,164 @@
+"""Release 0.22 and this one refuse each other, and its sampled runs resume cheaply."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fl_lowrank
+from fl_lowrank.errors import ProtocolError
+from tests.releases.changing_client import train_array
+from tests.releases.federation import (
+    NUM_SITES,
+    Exchange,
+    draw_model,
+    exchange,
+    run_legacy_server,
+    run_message_server,
+)
+from tests.releases.peers import OldPeer, start_release
+
+pytestmark = pytest.mark.ci
+
+SERVERS = {"message": run_message_server, "legacy": run_legacy_server}
+#: The settings that make the model's head personal.
+PERSONAL = {"message": {"personal": ["a1"]}, "legacy": {"personal": -1}}
+ADVICE = "install the same release on the server and all sites"
+ALL_SITES = range(NUM_SITES)
+NUM_ROUNDS, NUM_SAMPLED = 4, 3
+
+
+class Sites:
+    """Answers messages, at some sites with release 0.22, and records each exchange."""
+
+    def __init__(self, folder: Path, old: OldPeer, old_sites: Collection[int]) -> None:
+        self.exchanges: list[Exchange] = []
+        self._folder, self._old, self._old_sites = folder, old, old_sites
+        self._lock = threading.Lock()
+
+    def deliver(self, site: int, method: str, data: bytes) -> bytes:
+        arguments = self._folder, site, method, data
+        with self._lock:  # servers may call clients from several threads
+            if site in self._old_sites:
+                self.exchanges.append(self._old.call(exchange, *arguments))
+            else:
+                self.exchanges.append(exchange(*arguments))
+            return self.exchanges[-1].reply
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldPeer]:
+    with start_release("fe46292", tmp_path_factory.mktemp("release")) as peer:
+        yield peer
+
+
+def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
+
+
+def count_models(exchanges: list[Exchange], site: int) -> int:
+    """Count a site's messages that are large enough to hold the model."""
+    sizes = [len(x.request) for x in exchanges if x.site == site]
+    return sum(size > draw_model()["a0"].size // 8 for size in sizes)
+
+
+def check_refused(exchanges: list[Exchange], site: int) -> None:
+    """Check that a site was sent a model, but neither ran its app nor sent an array."""
+    assert count_models(exchanges, site) > 0
+    own = [x for x in exchanges if x.site == site]
+    assert all(x.received is None for x in own)
+    assert max(len(x.reply) for x in own) < draw_model()["a1"].nbytes // 2
+
+
+def check_both_versions_logged(caplog: pytest.LogCaptureFixture) -> None:
+    text = next(text for text in list_warnings(caplog) if ADVICE in text)
+    assert "0.22" in text
+    assert fl_lowrank.__version__ in text
+
+
+@pytest.mark.parametrize("api", SERVERS)
+def test_sites_refuse_an_old_server(
+    api: str, old: OldPeer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    sites = Sites(tmp_path, old, ())
+    if api == "message":
+        with pytest.raises(RuntimeError, match=f"(?s)ProtocolError.*{ADVICE}"):
+            old.run_server(SERVERS[api], sites.deliver, PERSONAL[api], NUM_ROUNDS)
+    else:  # a legacy run only warns
+        old.run_server(SERVERS[api], sites.deliver, PERSONAL[api], NUM_ROUNDS)
+        assert any(ADVICE in text for text in old.take_warnings())
+    for site in ALL_SITES:
+        check_refused(sites.exchanges, site)
+    check_both_versions_logged(caplog)
+
+
+@pytest.mark.parametrize("api", SERVERS)
+def test_old_sites_refuse_the_server(
+    api: str, old: OldPeer, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    sites = Sites(tmp_path, old, ALL_SITES)
+    with pytest.raises(ProtocolError, match=ADVICE):
+        SERVERS[api](sites.deliver, PERSONAL[api], NUM_ROUNDS)
+    for site in ALL_SITES:
+        check_refused(sites.exchanges, site)
+    check_both_versions_logged(caplog)
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+@pytest.mark.parametrize("api", SERVERS)
+def test_the_others_train_on_after_an_old_sites_first_refusal(
+    api: str,
+    is_private: bool,
+    old: OldPeer,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    sites = Sites(tmp_path, old, [0])
+    final = SERVERS[api](sites.deliver, PERSONAL[api], NUM_ROUNDS, is_private)
+    check_refused(sites.exchanges, 0)
+    assert count_models(sites.exchanges, 0) == 1
+    check_both_versions_logged(caplog)
+
+    initial = draw_model()
+    step = train_array(initial["a0"]) - initial["a0"]
+    num_steps = np.sum((final["a0"] - initial["a0"]) * step) / np.sum(step**2)
+    # As in plain Flower, the legacy DP wrapper discards a round that has a failure.
+    num_lost = int(is_private and api == "legacy")
+    assert num_steps == pytest.approx(NUM_ROUNDS - num_lost, abs=0.25)
+    np.testing.assert_allclose(final["a1"], initial["a1"], atol=1e-3)
+
+
+@pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
+def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
+    replays: dict[str, bool],
+    old: OldPeer,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    checkpoint = {"checkpoint": tmp_path / "run.ckpt"}
+    before, after = Sites(tmp_path, old, ALL_SITES), Sites(tmp_path, old, ())
+    sampling = False, NUM_SAMPLED / NUM_SITES
+    old.run_server(
+        run_message_server, before.deliver, checkpoint, NUM_ROUNDS, *sampling
+    )
+    settings = checkpoint | replays | {"resume": tmp_path / "run.ckpt"}
+    run_message_server(after.deliver, settings, NUM_ROUNDS + 3, *sampling)
+    assert not list_warnings(caplog)
+
+    earlier, later = ([x for x in s.exchanges if x.received] for s in (before, after))
+    assert len(later) == 3 * 2 * NUM_SAMPLED
+    first_sizes = {x.site: len(x.request) for x in reversed(earlier)}
+    assert len(first_sizes) == NUM_SITES
+    assert max(len(x.request) for x in after.exchanges) < min(first_sizes.values()) / 2
+
+    # Sites that have evaluated the stored model train on the copy that they hold.
+    evaluated = {x.site: x.received for x in earlier[-NUM_SAMPLED:]}
+    trained = {x.site: x.received for x in later[:NUM_SAMPLED]}
+    assert evaluated.keys() & trained.keys()
+    for site in evaluated.keys() & trained.keys():
+        np.testing.assert_equal(trained[site], evaluated[site])

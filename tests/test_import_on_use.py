@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -16,15 +15,12 @@ from flwr.serverapp.strategy import FedAvg
 import fl_lowrank as fll
 from fl_lowrank import clients, compare
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.clients.serving import build_loader
 from fl_lowrank.strategies import Compressed
 from simulations.runner import local_ray
 from tests.support.imported_modules import (
-    WEIGHTS,
     list_imports,
     record_last_round,
 )
-from tests.support.small_runs import record_of
 from tests.support.sources import ROOT, list_dependencies, list_library_modules
 
 
@@ -188,14 +184,6 @@ assert ray.get(actor.serve.remote(given, CompressionMod())) == (False, "fl-lowra
     environment = local_ray.local_environment(os.environ, home) | local_ray.NO_REPORTS
     modules = list_imports(code, default_calls[0], env=environment)
     assert "fl_lowrank.types" not in modules
-
-
-@pytest.mark.parametrize("setting", [None, False, True, list, record_of(w=WEIGHTS)])
-def test_mod_that_release_0_13_has_pickled_keeps_its_initial_arrays(setting) -> None:
-    mod = CompressionMod.__new__(CompressionMod)
-    state = {"memory": "auto", "gradient": None, "device": "auto"}
-    vars(mod).update(state, _initial=build_loader(setting))
-    assert pickle.loads(pickle.dumps(mod)).initial_arrays == setting
 
 
 def test_names_and_annotations_of_the_clients_resolve() -> None:

@@ -65,7 +65,7 @@ FOLDERS = {
 
 #: From the bottom up: a module imports from lower tiers, and from its own package.
 TIERS: tuple[tuple[str, ...], ...] = (
-    ("errors", "protocol_versions"),
+    ("errors",),
     ("capabilities", "initial_model", "runtime", "sampling"),
     ("rng", "codecs", "plan"),
     ("numerics",),
@@ -82,7 +82,7 @@ TIERS: tuple[tuple[str, ...], ...] = (
     ("research.ddp_comm_hooks", "tools"),
     ("__main__", "legacy"),
 )
-#: Converts what earlier releases send and store, at every tier; it has none itself.
+#: Converts what earlier releases have stored, at every tier; it has none itself.
 BOUNDARY = "compat"
 TIER = {name: number for number, names in enumerate(TIERS) for name in names}
 

@@ -29,7 +29,13 @@ from .rows import (
     Purpose,
     Totals,
 )
-from .storage import load_breakdown, load_counts, save_breakdown, save_counts
+from .storage import (
+    ROUND_TABLES,
+    load_breakdown,
+    load_counts,
+    save_breakdown,
+    save_counts,
+)
 
 _ZERO_TOTALS = Totals()
 
@@ -125,7 +131,9 @@ class Ledger:
 
     def plain(self) -> dict[str, Any]:
         """Return the totals as a state dict for a checkpoint."""
-        return save_counts(self) | save_breakdown(self._breakdown)
+        tables = {name: getattr(self, name) for name in ROUND_TABLES}
+        counts = save_counts(self.clients, self.totals, tables)
+        return counts | save_breakdown(self._breakdown)
 
     @classmethod
     def resumed(cls, plain: Mapping[str, Any]) -> Ledger:

@@ -6,9 +6,9 @@ Tables are JSON strings or arrays, because a checkpoint stores metadata for each
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
 
 import numpy as np
 
@@ -18,25 +18,25 @@ from fl_lowrank.plan.rules import REASONS, Mode, Reason
 
 from .rows import DIRECTIONS, PURPOSES, Breakdown, Entry, Kind, Totals
 
-if TYPE_CHECKING:
-    from .counting import Ledger
-
 #: The attributes of a ledger that have one value for each round.
-_ROUND_TABLES = "seconds", "dropped", "gradients", "moments", "errors"
+ROUND_TABLES = "seconds", "dropped", "gradients", "moments", "errors"
 
 
-def save_counts(ledger: Ledger) -> dict[str, Any]:
-    """Return the clients and the counts of each round, without the entries."""
+def save_counts(
+    clients: Iterable[str],
+    totals: Mapping[Kind, Totals],
+    tables: Mapping[str, Mapping[int, Any]],
+) -> dict[str, Any]:
+    """Return the clients, the totals and the `ROUND_TABLES`, without the entries."""
     rows = [
         (round_, DIRECTIONS.index(direction), PURPOSES.index(purpose), *sums)
-        for (round_, direction, purpose), sums in ledger.totals.items()
+        for (round_, direction, purpose), sums in totals.items()
     ]
     width = len(get_args(Kind)) + len(Totals._fields)
-    tables = {name: list(getattr(ledger, name).items()) for name in _ROUND_TABLES}
     return {
-        "clients": list(ledger.clients),
+        "clients": list(clients),
         "totals": np.array(rows, np.int64).reshape(len(rows), width),
-        "tables": json.dumps(tables),
+        "tables": json.dumps({name: list(x.items()) for name, x in tables.items()}),
     }
 
 

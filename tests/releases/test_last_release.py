@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Collection, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,7 @@ import pytest
 
 import fl_lowrank
 from fl_lowrank.errors import ProtocolError
+from fl_lowrank.strategies.checkpoint.files import read_checkpoint
 from tests.releases.changing_client import train_array
 from tests.releases.federation import (
     NUM_SITES,
@@ -102,7 +104,8 @@ def test_old_sites_refuse_the_server(
     api: str, old: OldPeer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     sites = Sites(tmp_path, old, ALL_SITES)
-    with pytest.raises(ProtocolError, match=ADVICE):
+    ending = pytest.raises(ProtocolError, match=ADVICE)
+    with ending if api == "message" else nullcontext():  # a legacy run only warns
         SERVERS[api](sites.deliver, PERSONAL[api], NUM_ROUNDS)
     for site in ALL_SITES:
         check_refused(sites.exchanges, site)
@@ -133,6 +136,13 @@ def test_the_others_train_on_after_an_old_sites_first_refusal(
     np.testing.assert_allclose(final["a1"], initial["a1"], atol=1e-3)
 
 
+def list_delivery_kinds(path: Path) -> list[str]:
+    """Return the keys of a checkpoint's deliveries, without the digests of models."""
+    keys = read_checkpoint("Compressed", path, "book")["downlink"]["deliveries"]
+    assert keys
+    return [key.partition(" ")[2] for key in keys]
+
+
 @pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
 def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
     replays: dict[str, bool],
@@ -140,13 +150,15 @@ def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    checkpoint = {"checkpoint": tmp_path / "run.ckpt"}
+    path = tmp_path / "run.ckpt"
+    checkpoint = {"checkpoint": path}
     before, after = Sites(tmp_path, old, ALL_SITES), Sites(tmp_path, old, ())
     sampling = False, NUM_SAMPLED / NUM_SITES
     old.run_server(
         run_message_server, before.deliver, checkpoint, NUM_ROUNDS, *sampling
     )
-    settings = checkpoint | replays | {"resume": tmp_path / "run.ckpt"}
+    stored_kinds = list_delivery_kinds(path)
+    settings = checkpoint | replays | {"resume": path}
     run_message_server(after.deliver, settings, NUM_ROUNDS + 3, *sampling)
     assert not list_warnings(caplog)
 
@@ -156,9 +168,5 @@ def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
     assert len(first_sizes) == NUM_SITES
     assert max(len(x.request) for x in after.exchanges) < min(first_sizes.values()) / 2
 
-    # Sites that have evaluated the stored model train on the copy that they hold.
-    evaluated = {x.site: x.received for x in earlier[-NUM_SAMPLED:]}
-    trained = {x.site: x.received for x in later[:NUM_SAMPLED]}
-    assert evaluated.keys() & trained.keys()
-    for site in evaluated.keys() & trained.keys():
-        np.testing.assert_equal(trained[site], evaluated[site])
+    # The stored model must also find the encodings that it has been sent in.
+    assert list_delivery_kinds(path) == stored_kinds

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 from flwr.app import Array, ArrayRecord
 
-from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.compat.model_interpolation import interpolate_to_client_model
 from fl_lowrank.downlink.precision import Requirements
 from fl_lowrank.downlink.server import Downlink
@@ -21,7 +20,7 @@ def test_resumed_old_runs_interpolate_towards_the_clients_model() -> None:
     for server_round, (a, b) in enumerate((old, new)):
         model = Model({"": ArrayRecord({"a": Array(a), "b": Array(b)})})
         server.begin(server_round, "x", trains=True)
-        server.send(model, Capabilities(6), {"x": ()}, 1)
+        server.send(model, {"x": ()}, 1)
         server.record_reply("x")
     reference = server.store.read(server.store.references[server.clients["x"].held])
     assert not np.allclose(reference["a"], new[0])

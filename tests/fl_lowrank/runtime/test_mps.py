@@ -11,7 +11,7 @@ from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.rng import Rng, stream
-from fl_lowrank.tools import report
+from fl_lowrank.tools import allocate, report
 from fl_lowrank.types import Compressor, Payload, State
 from tests.support.instances import INSTANCES
 
@@ -129,7 +129,5 @@ def test_reports_accept_mps_tensors() -> None:
 
 
 def test_allocation_accepts_mps_tensors() -> None:
-    update, allocate = on_mps(UPDATE), fll.allocate
+    update = on_mps(UPDATE)
     assert allocate.settings(update, 400) == allocate.settings(UPDATE, 400)
-    found = allocate.settings(update, 400)
-    assert found == allocate.settings(UPDATE, 400)

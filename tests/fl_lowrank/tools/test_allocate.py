@@ -82,16 +82,6 @@ def test_waterfill_stays_within_its_byte_budget() -> None:
         assert size_and_error(f"waterfill(bytes={limit})", update())[0] <= limit
 
 
-@pytest.mark.parametrize("reads", [1, 3])
-def test_budget_falls_back_to_topk_for_old_readers(reads: int) -> None:
-    """The first two releases accept ``budget``, but decode only its TopK form."""
-    codec, x = ModelCodec("budget(bytes=900)", reads=reads), update()
-    data, _ = codec.encode(x, {}, RNG)
-    assert 800 < len(data) <= 900
-    kinds = {payload.kind.name for _, payload in read_payloads(data, layout_of(x))}
-    assert kinds == {"sparse"}
-
-
 def test_the_budget_includes_tensors_of_other_rules() -> None:
     """The biases take 4 x 154 bytes, and the weights get the rest."""
     spec = "*.bias: identity(); *: budget(bytes=1500)"
@@ -108,7 +98,9 @@ def test_the_budget_includes_tensors_of_other_rules() -> None:
 def test_bare_budget_covers_all_float_tensors() -> None:
     """Small tensors share the budget, instead of being sent as float16."""
     x = mixed()
-    groups, data, _ = ModelCodec(Budget(800)).fitted(x, {}, RNG)
+    encoded = ModelCodec(Budget(800)).encode(x, {}, RNG)
+    data, _ = encoded
+    groups = [group for group, _ in encoded.parts]
     exact = {n for g in groups if g.compressor == Identity() for n in g.names}
     assert exact == {"steps", "mask"}
     y = ModelCodec.decode(data, layout_of(x))
@@ -172,8 +164,6 @@ def test_reported_settings_match_the_encoded_message() -> None:
     assert size - 40 <= sum(part.num_bytes for part in found) <= size
     energy = sum(float(v.double().square().sum()) for v in x.values())
     assert sum(part.error for part in found) == pytest.approx(error * energy)
-    with pytest.deprecated_call():
-        assert fll.allocate.predicted(fll.allocate.statistics(x), 3000) == found
     with pytest.raises(SettingError, match="no method 'magic'"):
         allocate.settings(x, 3000, "magic")
 

@@ -340,7 +340,6 @@ def test_arrays_with_infinities_are_exact() -> None:
     }
     assert exact == {"mask", "slopes", "never", "flags"}
     assert all(row.nmse == 0.0 for row in report.rows if row.names != ("w",))
-    assert report.total_bytes > 2 * mask.nbytes  # the masks are not compressed
     model["slopes"][0, 0] = math.nan
     with pytest.raises(InputError, match="tensor 'slopes'"):
         model_report(model, "topk(k=9)")

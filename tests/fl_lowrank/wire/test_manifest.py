@@ -14,7 +14,7 @@ from fl_lowrank.errors import WireError
 from fl_lowrank.plan.rules import ArrayPlan, Mode, Reason
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import TensorLayout
-from fl_lowrank.wire.requests import Reply, Request
+from fl_lowrank.wire.requests import Reply
 
 VECTOR = TensorLayout((3,), torch.float32)
 FULL = Manifest(
@@ -53,20 +53,6 @@ def test_empty_manifest_keeps_the_reply_format_of_the_first_release() -> None:
     assert Reply.unpack(plain).manifest == Manifest()
     assert Reply.unpack(described).manifest == FULL
     assert bytes(Reply.unpack(described).exact) == b"de"
-
-
-def test_older_clients_read_options_as_patterns_that_match_nothing() -> None:
-    plain = Request(1, bytes(16), 1, (1, 1), 0, 5, 1.0, 1e10, exact=("*.bias",))
-    with_options = Request(
-        *(1, bytes(16), 1, (1, 1), 0, 5, 1.0, 1e10),
-        exact=("*.bias",),
-        personal=("head.*",),
-        protocol_version=2,
-        zero_step=True,
-    )
-    assert Request.unpack(with_options.pack()) == with_options
-    texts = with_options.pack()[len(plain.pack()) - 4 : -4].decode().split("\0")
-    assert all(text.startswith("\x01") for text in texts if text)
 
 
 @pytest.mark.parametrize(

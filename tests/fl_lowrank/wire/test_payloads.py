@@ -293,18 +293,3 @@ def test_oversized_field_is_rejected_before_it_is_decoded() -> None:
         field = bytes([coding]) + write_varint(len(data)) + data
         with pytest.raises(WireError, match=reason):
             fll.unpack(seal(header + bytes([kind.code]) + prefix + field))
-
-
-def test_packed_bytes_are_cached_per_format() -> None:
-    """An encoder may pack a payload in several formats, and send an older one."""
-    decaying = fll.rng.stream(3).normal(300, 8) * 0.5 ** torch.arange(8)
-    x = decaying @ fll.rng.stream(4).normal(8, 400)
-    forms = [{}, {"classed": False}, {"packed": False}]
-
-    def payload() -> Payload:
-        return fll.parse("waterfill(step=0.5)").encode(x, {}, fll.rng.stream(5))[0]
-
-    one = payload()
-    cached = [payloads.pack(one, **form) for form in forms]
-    assert cached == [payloads.pack(payload(), **form) for form in forms]
-    assert cached[0] != cached[1]

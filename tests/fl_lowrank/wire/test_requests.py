@@ -9,6 +9,7 @@ from dataclasses import fields, replace
 import pytest
 
 from fl_lowrank.errors import SettingError, VersionError, WireError
+from fl_lowrank.wire.keys import PROTOCOL_VERSION
 from fl_lowrank.wire.requests import (
     EVALUATE,
     HELLO,
@@ -72,9 +73,7 @@ def sealed(body: bytes) -> bytes:
         replace(REQUEST, learning_rate=5e-324, deadline=float("inf")),
         replace(REQUEST, learning_rate=1.7e308, run_id=b"\xff" * 16),
         replace(REQUEST, codec="é" * 2000, exact=("重み.*",)),
-        replace(
-            REQUEST, protocol_version=4, needs_individual_update=True, personal=("a",)
-        ),
+        replace(REQUEST, needs_individual_update=True, personal=("a",)),
         replace(REQUEST, weight=0.1, example_weight=5e-324),
         replace(REQUEST, feedback="a/*: plain; *: ef"),
         replace(REQUEST, codec="a/*: waterfill(ratio=0.1); *: waterfill(ratio=0.01)"),
@@ -85,28 +84,12 @@ def test_requests_round_trip(request_: Request) -> None:
     assert Request.unpack(request_.pack()) == request_
 
 
-def test_each_release_finds_a_compressor_that_it_knows() -> None:
-    """A release uses the last option it knows. The first release knows none."""
-    uplink = "waterfill(ratio=0.01, nmse=0.1, most=10000)"
-    data = replace(REQUEST, codec=uplink).pack()
-    texts = [
-        b"topk(fraction=0.05) >> natural()\0",
-        b"\x01codec=waterfill(ratio=0.01)\0",
-        b"\x01uplink=waterfill(ratio=0.01, nmse=0.1)\0",
-        b"\x01compressor=" + uplink.encode(),
-    ]
-    offsets = [data.find(text) for text in texts]
-    assert -1 < offsets[0] < offsets[1] < offsets[2] < offsets[3]
-    assert Request.unpack(data).codec == uplink
-
-
 @pytest.mark.parametrize(
     "reply",
     [
         REPLY,
         replace(REPLY, lossy=b"", exact=b""),
         replace(REPLY, lossy=b"", exact=b"x", error_dropped=True),
-        replace(REPLY, has_requested_weight=True),
         replace(
             REPLY,
             generation=UINT64_MAX,
@@ -137,12 +120,6 @@ def test_replies_round_trip(reply: Reply) -> None:
     } | in_place
 
 
-def test_older_clients_read_the_last_rule_of_a_feedback() -> None:
-    """They ignore the option with the rules, which matches no array as a pattern."""
-    data = replace(REQUEST, feedback="a/*: plain; *: ef(decay=0.5)").pack()
-    assert data.count(b"\0ef(decay=0.5)\0num-examples\0") == 1
-
-
 def test_header_overhead_is_small() -> None:
     empty = replace(REQUEST, codec="", feedback="", weight_key="", exact=())
     assert len(empty.pack()) <= 90
@@ -153,13 +130,24 @@ def test_stype_contains_the_version() -> None:
     assert f"fl-lowrank/{VERSION}" == STYPE
 
 
-@pytest.mark.parametrize("kind", [Request, Reply])
-def test_unknown_versions_are_reported(kind: type[Request] | type[Reply]) -> None:
-    packed = bytearray((REQUEST if kind is Request else REPLY).pack())
+@pytest.mark.parametrize("message", [replace(REQUEST, purpose=HELLO), REPLY])
+def test_unknown_versions_are_reported(message: Request | Reply) -> None:
+    packed = bytearray(message.pack())
     for version in {*range(256)} - {VERSION}:
         packed[2] = version
         with pytest.raises(VersionError, match=f"version {VERSION}, found {version};"):
-            kind.unpack(bytes(packed))
+            type(message).unpack(bytes(packed))
+
+
+@pytest.mark.parametrize("purpose", [TRAIN, EVALUATE])
+def test_a_request_of_another_protocol_version_is_refused(purpose: int) -> None:
+    packed = bytearray(replace(REQUEST, purpose=purpose).pack())
+    for version in {*range(256)} - {PROTOCOL_VERSION}:
+        packed[2] = version
+        found = "13 or earlier" if version == 1 else f"{version};"
+        text = f"version {PROTOCOL_VERSION}, found {found}.* install the same release"
+        with pytest.raises(VersionError, match=text):
+            Request.unpack(bytes(packed))
 
 
 def test_any_flipped_header_bit_is_detected() -> None:

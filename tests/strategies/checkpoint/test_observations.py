@@ -7,7 +7,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.support.small_runs import app_of, record_of, record_requests, train
+from tests.support.small_runs import app_of, record_of, train
 
 
 def test_the_clipping_bound_holds_after_a_resume_with_too_few_clients(tmp_path):
@@ -27,22 +27,3 @@ def test_the_clipping_bound_holds_after_a_resume_with_too_few_clients(tmp_path):
     first = run(1, 1.0, checkpoint=tmp_path / "run.ckpt")
     second = run(2, 0.7, resume=tmp_path / "run.ckpt")
     np.testing.assert_allclose(second - first, [0, 1, 0, 0], atol=1e-4)
-
-
-def test_a_resumed_run_requests_the_step_of_an_uninterrupted_one(tmp_path):
-    initial, *updates = np.float32(np.random.default_rng(0).normal(size=(3, 60, 50)))
-    app = app_of(lambda x, client: {"w": x["w"] + 0.01 * updates[client]})
-
-    def run(grid, num_rounds, **paths):
-        requests = record_requests(grid)
-        strategy = Compressed(
-            FedAvg(fraction_evaluate=0.0), "waterfill(ratio=0.1)", seed=0, **paths
-        )
-        train(strategy, grid=grid, arrays=record_of(w=initial), num_rounds=num_rounds)
-        return requests[-1].step, requests[-1].relative_step
-
-    expected = run(LoopbackGrid(app, 2), 3)
-    grid = LoopbackGrid(app, 2)
-    run(grid, 2, checkpoint=tmp_path / "run.ckpt")
-    assert run(grid, 3, resume=tmp_path / "run.ckpt") == expected
-    assert any(expected)

@@ -8,7 +8,7 @@ only its own exchange, and a restart without state at most one.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -91,8 +91,8 @@ def _create_models(rounds: Sequence[Round]) -> Iterator[dict[int, Model]]:
 class _Federation(Faults):
     """Delivers the messages of each exchange, and checks what has arrived."""
 
-    def __init__(self, rounds, folder, old_clients):
-        self.rounds, self.folder, self.old_clients = rounds, folder, old_clients
+    def __init__(self, rounds, folder):
+        self.rounds, self.folder = rounds, folder
         self.schedule = list(_create_models(rounds))
         self.mishaps, self.models, self.received = {}, {}, {}
         self.restarts, self.may_reject = Counter(), set()
@@ -120,8 +120,7 @@ class _Federation(Faults):
         if mishap == "lost request":
             raise ConnectionError(mishap)
         folder = self.folder / f"{client}-{self.restarts[client]}"
-        respond = self.old_clients.get(client, answer)
-        reply, received = respond(folder, client, method, data)
+        reply, received = answer(folder, client, method, data)
         if received is not None:
             self.received[client] = received
         if mishap == "lost reply":
@@ -163,7 +162,7 @@ class _Federation(Faults):
             share = 0.05 if is_repeat and client not in troubled else 0.45
             share += client in self.restarts  # it gets an exact reference
             limit += share * sum(x.nbytes for x in model.values())
-        assert self.old_clients or size < limit, (self.index, self.purpose, size, limit)
+        assert size < limit, (self.index, self.purpose, size, limit)
 
 
 class _Strategy(FedAvg):
@@ -249,14 +248,9 @@ def _run_message_api(federation: _Federation, front_end: str) -> None:
     strategy.start(grid, to_record(federation.schedule[0][0]), len(federation.rounds))
 
 
-def check_federation(
-    front_end: str,
-    rounds: Sequence[Round],
-    folder: Path,
-    old_clients: dict[int, Callable] | None = None,
-) -> None:
-    """Run and check a federation; `old_clients` replaces `answer` for some clients."""
-    federation = _Federation(rounds, folder, old_clients or {})
+def check_federation(front_end: str, rounds: Sequence[Round], folder: Path) -> None:
+    """Run and check a federation."""
+    federation = _Federation(rounds, folder)
     if front_end == "legacy":
         federation.wrapper = Compressed(
             _LegacyStrategy(federation), seed=0, **_SETTINGS

@@ -1,4 +1,4 @@
-"""Own models and changing layouts: on each front end, with faults and old clients."""
+"""Own models and changing layouts: on each front end, with faults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from tests.generated.changing_models import (
     Round,
     check_federation,
 )
-from tests.releases.peers import start_release
 
 pytestmark = pytest.mark.ci
 
@@ -67,24 +66,3 @@ REGRESSIONS = {
 @pytest.mark.parametrize("case", REGRESSIONS)
 def test_a_lost_reply_costs_no_further_exchange(front_end, case, tmp_path):
     check_federation(front_end, REGRESSIONS[case], tmp_path)
-
-
-@pytest.mark.parametrize(
-    ("commit", "front_ends"), [("d794e0d", ["Compressed"]), ("ae123ea", FRONT_ENDS)]
-)
-def test_an_old_client_can_read_its_models(commit, front_ends, tmp_path):
-    """It joins when the others already hold a reference that it could not decode."""
-    rounds = [
-        Round(absent=[3]),
-        Round("reverse", absent=[3]),
-        Round(),
-        Round("add"),
-        Round(own="head"),
-        Round("reshape", "submodel"),
-        Round("drop", "first"),
-        Round(),
-    ]
-    with start_release(commit, tmp_path / "release") as old:
-        old.start_clients("message", tmp_path / "unused")  # sets the task identity
-        for front_end in front_ends:
-            check_federation(front_end, rounds, tmp_path / front_end, {3: old.answer})

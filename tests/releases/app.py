@@ -65,6 +65,15 @@ def train_locally(model: Model, index: int) -> Model:
     }
 
 
+def train_uncompressed(num_rounds: int) -> Model:
+    """Compute the result of FedAvg with NumPy alone."""
+    model = initial_model()
+    for _ in range(num_rounds):
+        trained = [train_locally(model, i) for i in range(NUM_CLIENTS)]
+        model = {n: np.mean([t[n] for t in trained], axis=0) for n in model}
+    return model
+
+
 def to_record(model: Model) -> ArrayRecord:
     return ArrayRecord({name: Array(x) for name, x in model.items()})
 

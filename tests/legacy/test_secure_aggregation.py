@@ -26,7 +26,6 @@ from fl_lowrank.compare import compare_app
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
-from fl_lowrank.protocol_versions import WINDOWS
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import Fault, Faults
 from fl_lowrank.wire.framing import seal
@@ -546,15 +545,6 @@ def test_secagg_and_a_subclass_that_edits_its_stages_work():
     assert ours.measure_error(2) < 0.011
 
 
-def report_old_release(message, context, app):
-    reply = app(message, context)
-    if "getpropertiesres.properties" in reply.content:
-        properties = reply.content["getpropertiesres.properties"]
-        if "format" in properties:
-            properties["own-format"] = WINDOWS - 1
-    return reply
-
-
 def mask_training_first(message, context, app):
     """The other order, which the registration cannot see."""
     if message.metadata.message_type == "train":
@@ -568,7 +558,6 @@ def mask_training_first(message, context, app):
         pytest.param([secaggplus_mod], "is not wrapped", id="not wrapped"),
         ([secaggplus_mod, CompressionMod()], "secaggplus_mod comes before"),
         ([mask_training_first, CompressionMod()], "found no masked arrays"),
-        ([report_old_release, *BOTH_MODS], "older than 0.13"),
     ],
 )
 @pytest.mark.quick_cases("not wrapped")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import ZERO_MODEL
-from fl_lowrank.tools.testing import LoopbackGrid
 
 
 def shrink(arrays, client):
@@ -14,12 +13,3 @@ def shrink(arrays, client):
 def describe(sent: Broadcast) -> str:
     is_first = sent.is_uncompressed or any(x.before == ZERO_MODEL for x in sent.links)
     return "first" if is_first else "delta"
-
-
-class Logging(LoopbackGrid):
-    """A Grid of the app that lists the nodes as its base class does."""
-
-
-class Choosing(LoopbackGrid):
-    def get_node_ids(self):
-        return self.node_ids[:3]

@@ -111,7 +111,7 @@ def test_a_checkpoint_with_one_shared_reference_opens(version: int, tmp_path) ->
     client = Network(WATERFILL)
     client.get(model, 0, trains=False)
     held = fingerprint(model, is_quick=version == 8)
-    client.states["a"] = replace(client.states["a"], fingerprint=held)
+    client.states["a"] = replace(client.states["a"], base=held)
     state = {
         **{"exact": [], "tensors": model, "links": [], "number": 0, "reads": version},
         **{"held": {"a": held}, "refusals": {}, "state": {}},

@@ -32,10 +32,12 @@ from tests.support.small_runs import (
     "downlink",
     [DOWNLINK, "*: dither(nmse=0.2)", "*: topk(fraction=0.3) >> natural()", "sign()"],
 )
-@pytest.mark.parametrize("fraction", [1.0, 0.25])
-@pytest.mark.quick_cases("0.25-sign()")
+@pytest.mark.parametrize(
+    ("fraction", "replays"), [(1.0, False), (0.25, False), (0.25, True)]
+)
+@pytest.mark.quick_cases("0.25-True-sign()")
 def test_server_and_clients_hold_identical_references(
-    downlink: str, fraction: float
+    downlink: str, fraction: float, *, replays: bool
 ) -> None:
     inner = FedAvg(
         fraction_train=fraction,
@@ -43,11 +45,11 @@ def test_server_and_clients_hold_identical_references(
         min_train_nodes=1,
         min_evaluate_nodes=1,
     )
-    _, grid = run(compress(inner, downlink), 12)
+    _, grid = run(compress(inner, downlink, replays=replays), 12)
     assert len(grid.trained) == 12 * NUM_NODES * fraction
     assert NUM_NODES <= grid.count_uncompressed() <= 2 * NUM_NODES
     assert sum(len(sent.links) for sent in grid.broadcasts) > 0
-    assert (sum(bool(sent.rest) for sent in grid.broadcasts) > 0) == (fraction < 1.0)
+    assert (sum(bool(sent.rest) for sent in grid.broadcasts) > 0) == replays
     assert len({sent.reference for sent in grid.broadcasts}) > 3
 
 

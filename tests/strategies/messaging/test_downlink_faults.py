@@ -139,7 +139,10 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
 @pytest.mark.ci
 @pytest.mark.parametrize("where", ["context", "file"])
 @pytest.mark.usefixtures("both_shard_sizes")
-def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("replays", [False, True])
+def test_references_agree_under_many_faults(
+    where: str, tmp_path: Path, *, replays: bool
+) -> None:
     home = FileHome(tmp_path, durable=False) if where == "file" else ContextHome()
     grid = RecordingGrid(faults=ALL_FAULTS, home=home)
 
@@ -148,11 +151,11 @@ def test_references_agree_under_many_faults(where: str, tmp_path: Path) -> None:
             grid.faults = Faults()
             strategy.inner.fraction_train = 1.0
 
-    strategy = compress(inner(0.5), seed=1)
+    strategy = compress(inner(0.5), seed=1, replays=replays)
     train(strategy, grid=grid, num_rounds=44, evaluate_fn=end_faults)
     check_references(grid, strategy, home)
     assert sum(len(sent.links) for sent in grid.broadcasts) > 20
-    assert sum(bool(sent.rest) for sent in grid.broadcasts) > 10
+    assert (sum(bool(sent.rest) for sent in grid.broadcasts) > 10) == replays
     assert grid.count_uncompressed() > NUM_NODES
     if where == "file":
         files = sorted(p.name for p in tmp_path.rglob("*.full"))

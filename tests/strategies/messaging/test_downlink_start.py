@@ -7,7 +7,7 @@ import pytest
 from flwr.app import Array, ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.tools.testing import Faults, LoopbackGrid, RandomFaults
+from fl_lowrank.tools.testing import Faults, RandomFaults
 from tests.support.downlink_runs import (
     RecordingGrid,
     check_references,
@@ -16,7 +16,6 @@ from tests.support.downlink_runs import (
     inner,
     read_reference,
 )
-from tests.support.older_clients import FirstRelease
 from tests.support.small_runs import NUM_NODES, quadratic_app, train
 
 DOWNLINK = "ecsq(nmse=0.2)"
@@ -59,16 +58,6 @@ def test_the_first_broadcast_is_small_and_accurate() -> None:
     wanted = arrays["w"].numpy()
     error = np.linalg.norm(held["w"] - wanted)
     assert error < 0.025 * np.linalg.norm(wanted)
-
-
-def test_first_release_clients_get_an_uncompressed_initial_model() -> None:
-    app = quadratic_app([FirstRelease()])
-    grid = LoopbackGrid(app, NUM_NODES)
-    strategy = compress(FedAvg(fraction_evaluate=0.0), DOWNLINK)
-    train(strategy, grid=grid, arrays=model(), num_rounds=3)
-    rows = strategy.ledger.rounds()
-    assert [row["num_replies"] for row in rows] == [NUM_NODES] * 3
-    assert rows[0]["bytes_down"] >= rows[0]["bytes_down_dense"]
 
 
 def test_a_schedule_that_starts_lossless_sends_the_exact_initial_model() -> None:

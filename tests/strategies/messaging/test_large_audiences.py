@@ -1,4 +1,4 @@
-"""Clients share references if an encoding for each would keep a round waiting."""
+"""With replays, clients share references if own encodings would delay a round."""
 
 import logging
 import math
@@ -42,9 +42,11 @@ class Federation:
         self.errors.append(np.std(arrays["w"] - self.model))
         return {"w": arrays["w"] + STEP * self.rng.standard_normal(START.shape, "f4")}
 
-    def run(self, num_rounds, cohort=COHORT, **settings):
+    def run(self, num_rounds, cohort=COHORT, *, replays=True, **settings):
         inner = FedAvg(0.01, fraction_evaluate=0.0, min_train_nodes=cohort)
-        strategy = Compressed(inner, seed=0, feedback="ef(ahead=0)", **settings)
+        strategy = Compressed(
+            inner, seed=0, feedback="ef(ahead=0)", replays=replays, **settings
+        )
 
         def end_round(round_, arrays):
             self.model = arrays["w"].numpy()
@@ -106,10 +108,8 @@ def test_without_replays_the_log_names_the_time_of_the_encodings(
 ):
     set_limit(limit)
     federation = Federation()
-    nodes = federation.grid.node_ids
-    federation.grid.get_node_ids = lambda: nodes  # a custom Grid turns replays off
     with caplog.at_level(logging.INFO, "flwr"):
-        strategy = federation.run(12)
+        strategy = federation.run(12, replays=False)
     assert not downlink_of(strategy).replays
     assert max(federation.encodings) == COHORT
     hints = re.findall(r"[45] encodings of one model took [\d.]+ seconds", caplog.text)

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from fl_lowrank.downlink.delivery import MAX_ENCODINGS
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
@@ -27,8 +26,8 @@ def record_broadcasts(nodes):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("style", ["together", "one by one", "resumed"])
-def test_first_messages_stop_when_all_clients_attend_again(tmp_path, style):
-    nodes = LoopbackGrid(app_of(shrink), MAX_ENCODINGS + 4)
+def test_no_number_of_references_causes_first_messages(tmp_path, style):
+    nodes = LoopbackGrid(app_of(shrink), 20)
     path = tmp_path / "run.ckpt" if style == "resumed" else None
     settings = {"uplink": "f16()", "downlink": "natural()", "checkpoint": path}
     grid = CompressedGrid(nodes, **settings)
@@ -44,8 +43,7 @@ def test_first_messages_stop_when_all_clients_attend_again(tmp_path, style):
         if path:
             grid.save()
             grid = CompressedGrid(nodes, resume=path, **settings)
-    assert max(counts) == MAX_ENCODINGS + 1
-    assert counts[-1] == MAX_ENCODINGS // 2 + 1
+    assert counts[-1] == 20
     assert set(map(describe, broadcasts)) == {"delta"}
 
 

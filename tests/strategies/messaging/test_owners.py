@@ -11,14 +11,13 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
+from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.nodes import registration, simulated
-from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import PROOF_KEY, REQUEST_KEY
-from tests.support.downlink_runs import broadcast_in, downlink_of
+from tests.support.downlink_runs import broadcast_in
 from tests.support.fleet import WEIGHTS, create_messages
-from tests.support.owners import Choosing, Logging, describe, shrink
+from tests.support.owners import describe, shrink
 from tests.support.small_runs import app_of, logged, record_of, record_requests
 
 OLD, NEW, THIRD = 10, 11, 12
@@ -236,15 +235,3 @@ def test_registration_is_off_or_the_log_says_why(tmp_path, monkeypatch, is_deplo
         train(grid, OLD, 2)
     assert set(grid.ledger.clients) == {f"node-{OLD}" if is_deployed else "partition-0"}
     assert sum("registration=False" in line for line in lines) == (not is_deployed)
-
-
-@pytest.mark.ci
-@pytest.mark.parametrize("front_end", ["strategy", "wrapped", "fedbuff"])
-@pytest.mark.parametrize("kind", [Logging, Choosing])
-def test_a_grid_that_chooses_nodes_turns_replays_off(kind, front_end):
-    grid = kind(app_of(shrink), 4)
-    if front_end == "wrapped":
-        grid = ForwardingGrid(grid)
-    strategy = Compressed(FedBuff(2, 2) if front_end == "fedbuff" else FedAvg(), seed=0)
-    strategy.start(grid, record_of(w=WEIGHTS), 1)
-    assert downlink_of(strategy).replays == (kind is Logging)

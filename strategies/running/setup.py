@@ -32,9 +32,11 @@ def is_saved(settings: Settings) -> bool:
 def warn_of_lost_guarantees(state: RunState, strategy: Strategy | None) -> None:
     """Warn of settings that void the differential privacy of a held wrapper."""
     settings = state.settings
+    compresses = settings.uplink is not None
     for reason in traits.list_lost_guarantees(
         strategy,
-        linear=settings.uplink is not None and settings.linear,
+        settings.feedback if compresses else None,
+        linear=compresses and settings.linear,
         has_moments=settings.moments is not None,
         is_saved=is_saved(settings),
     ):

@@ -101,8 +101,6 @@ MANIFEST_FIELDS = {
     "bits": NAME_SETS,
     "zero_step": st.booleans(),
     "complex": NAME_SETS,
-    "step": NUMBERS,
-    "overall": NUMBERS,
     "nmse": NUMBERS,
     "ranges": st.dictionaries(
         NAMES, st.lists(NUMBERS, min_size=2, max_size=2).map(sorted).map(tuple)
@@ -110,6 +108,8 @@ MANIFEST_FIELDS = {
     "ruled": NAME_SETS,
     "renamed": st.dictionaries(NAMES, NAMES, max_size=2),
     "resized": st.dictionaries(NAMES, LAYOUTS, max_size=2),
+    "scales": st.lists(st.floats(0.0, 1.0) | FLOAT32, max_size=3).map(tuple),
+    "widened": NAME_SETS,
 }
 SHARED_FIELDS = {
     "run_id": st.binary(min_size=16, max_size=16),
@@ -125,7 +125,6 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "lossy": PAYLOADS,
     "exact": PAYLOADS,
     "corrections": st.binary(max_size=20) | CORRECTIONS,
-    "has_requested_weight": st.booleans(),
     "norms": st.none() | st.builds(UpdateNorms, FLOAT32, FLOAT32, FLOAT32),
     "nmse": st.none() | FLOAT32,
 }
@@ -142,17 +141,14 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "weight_key": st.text(max_size=5),
     "exact": PATTERNS.map(tuple),
     "personal": PATTERNS.map(tuple),
-    "protocol_version": st.integers(0, 99),
     "zero_step": st.booleans(),
     "metrics_only": st.booleans(),
     "nonce": st.text(max_size=5),
-    "asks_parameters": st.booleans(),
     "follows_model": st.booleans(),
     "needs_individual_update": st.booleans(),
     "weight": NUMBERS,
     "example_weight": NUMBERS,
     "plugins": st.lists(st.text(max_size=5), max_size=2).map(tuple),
-    "step": NUMBERS,
     "compresses_statistics": st.booleans(),
     "asks_initial_arrays": st.booleans(),
     "is_averaged": st.booleans(),
@@ -167,7 +163,9 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "keeps_short_arrays": st.booleans(),
     "keeps_values": st.booleans(),
     "asks_nmse": st.booleans(),
+    "can_catch_up": st.booleans(),
     "is_late": st.booleans(),
+    "limits_norm": st.booleans(),
 }
 
 
@@ -193,11 +191,11 @@ class Inspecting(FedAvg):
 
 SHAPES = [(name, x.shape) for name, x in MODEL.items()]
 SERVERS = {
-    "mean": lambda: Compressed(FedAvg(), seed=0),
+    "mean": lambda: Compressed(FedAvg(), max_norm=1000, seed=0),
     "median": lambda: Compressed(FedMedian(), feedback="plain", seed=0),
-    "custom": lambda: Compressed(Inspecting(), seed=0),
+    "custom": lambda: Compressed(Inspecting(), max_norm=1000, seed=0),
     "ef21": lambda: Compressed(FedAvg(), "topk(fraction=0.5)", "ef21", seed=0),
-    "no limit": lambda: Compressed(FedAvg(), max_norm=None, seed=0),
+    "no limit": lambda: Compressed(FedAvg(), seed=0),
 }
 
 
@@ -361,10 +359,9 @@ def test_a_client_answers_a_forged_model_or_says_why_not(kind, changes, layouts)
         raise errors[0]
 
 
-@pytest.mark.parametrize("field", ["step", "overall", "nmse"])
 @pytest.mark.parametrize("value", [5e-324, 1.7e308])
-def test_a_reported_step_cannot_make_the_next_request_invalid(field, value):
-    _, strategy, _ = run("mean", forge_reply({}, {field: value}), num_nodes=1)
+def test_a_reported_nmse_cannot_make_the_next_request_invalid(value):
+    _, strategy, _ = run("mean", forge_reply({}, {"nmse": value}), num_nodes=1)
     assert not any(row["dropped"] for row in strategy.ledger.rounds())
     assert all(row["bytes_up"] for row in strategy.ledger.rounds())
 

@@ -73,7 +73,7 @@ def assert_warned(warnings: list[str], folder: Path) -> None:
     # A process also warns once of its temporary file, in whichever test comes first.
     (line,) = (line for line in warnings if "stay in RAM" not in line)
     assert re.search(rf"{folder}.* of \d{{7}} bytes \(File too large\)", line)
-    assert re.search("make room, or name another", line, re.IGNORECASE)
+    assert re.search("make room, or (name|set .* to) another", line, re.IGNORECASE)
 
 
 @pytest.mark.parametrize("named", [True, False])

@@ -218,15 +218,12 @@ def test_a_mod_that_is_not_outermost_is_reported() -> None:
         train(Compressed(FedAvg(), uplink="identity()", seed=0), app, num_rounds=9)
 
 
-def test_three_rounds_without_a_usable_reply_end_the_run() -> None:
-    grid = LoopbackGrid(quadratic_app(), NUM_NODES)
-    grid.client_app = quadratic_app(
-        [CompressionMod(), changing(raise_error, *range(4))]
-    )
-    with pytest.raises(ProtocolError, match=r"3 rounds in a row .*out of memory"):
-        train(
-            Compressed(FedAvg(), uplink="identity()", seed=0), grid=grid, num_rounds=9
-        )
+def test_the_errors_of_an_app_do_not_end_the_run(caplog) -> None:
+    app = quadratic_app([CompressionMod(), changing(raise_error, *range(4))])
+    strategy = Compressed(FedAvg(), uplink="identity()", seed=0)
+    result = train(strategy, grid=LoopbackGrid(app, NUM_NODES), num_rounds=5)
+    assert not result.arrays
+    assert "the run ends while all clients fail" in caplog.text
 
 
 def test_two_bad_rounds_do_not_end_the_run() -> None:

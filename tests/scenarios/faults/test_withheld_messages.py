@@ -15,6 +15,7 @@ from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
+from fl_lowrank.strategies.incoming.withheld import withhold
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import legacy_runs
 from tests.support.legacy_entry_points import run_server_app
@@ -137,6 +138,23 @@ def test_a_round_goes_on_beside_withheld_messages():
     result = strategy.start(Sites(2).grid, create_model(), 6)
     assert result.arrays["body"].numpy()[0] == pytest.approx(6.0, rel=0.01)
     assert not result.arrays["head"].numpy().any()
+
+
+def test_withheld_jobs_do_not_end_fedbuff():
+    class Withholding(FedBuff):
+        num_left = 4
+
+        def configure_train(self, *args):
+            messages = super().configure_train(*args)
+            for message in messages:
+                if self.num_left > 0:
+                    self.num_left -= 1
+                    withhold(message, "a message was not sent")
+            return messages
+
+    strategy = Compressed(Withholding(1, 1, fraction_evaluate=0.0), personal="head")
+    result = strategy.start(Sites(2).grid, create_model(), 2)
+    assert result.arrays["body"].numpy()[0] == pytest.approx(2.0, rel=0.01)
 
 
 @pytest.mark.parametrize("entry_point", ["proxies", "server_fn", "workflow"])

@@ -566,7 +566,7 @@ def test_a_rollback_also_discards_the_residuals_of_the_harmful_update():
 
     def step(arrays, _):
         server_round = len(models)
-        if server_round in (4, 5):
+        if np.linalg.norm(arrays["w"] - start) > 0.01 * np.linalg.norm(direction):
             raise RuntimeError("cannot train")
         return {"w": arrays["w"] + (0.3 if server_round == 3 else 1e-4) * direction}
 

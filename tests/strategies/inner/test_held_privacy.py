@@ -18,7 +18,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.inner.held import find_held_strategies
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import legacy_runs
-from tests.support.downlink_runs import downlink_of
 from tests.support.holders import WAYS, hold
 from tests.support.small_runs import (
     Overriding,
@@ -141,12 +140,14 @@ def test_the_search_runs_no_code_of_the_app_and_enters_no_compressed():
 
 
 @pytest.mark.parametrize(
-    ("holder", "feedback"), [(FedAvg, "ef"), (Overriding, "plain"), (OwnLoop, "plain")]
+    ("holder", "is_clipped"), [(FedAvg, False), (Overriding, True), (OwnLoop, True)]
 )
-def test_a_linear_strategy_uses_a_held_wrapper_only_in_its_own_start(holder, feedback):
+def test_a_linear_strategy_uses_a_held_wrapper_only_in_its_own_start(
+    holder, is_clipped
+):
     strategy = holder()
     strategy.fallback = create_private(CLIENT_SIDE)
-    assert Compressed(strategy).feedback.name == feedback
+    assert Compressed(strategy)._run_settings.is_clipped == is_clipped
 
 
 class Split(FedAvg):
@@ -218,16 +219,39 @@ def test_the_noise_is_rescaled_to_the_replies_that_arrive():
     assert np.std(model - START) == pytest.approx(0.01 * 0.5 / 2, rel=0.05)
 
 
+@pytest.mark.parametrize("fault", ["failure", "rejection"])
+def test_only_flowers_own_wrapper_sees_no_errors(fault):
+    seen = []
+
+    class Watching(getattr(flower, SERVER_SIDE)):
+        def aggregate_train(self, server_round, replies):
+            seen.extend(reply.has_error() for reply in replies)
+            return super().aggregate_train(server_round, replies)
+
+    def train_once(kind):
+        private = kind(FedAvg(fraction_evaluate=0.0), 1.0, 0.5, 3)
+        return run(Compressed(private), create_grid(**FAULTS[fault]), num_rounds=1)
+
+    noise = np.std(train_once(getattr(flower, SERVER_SIDE)) - START)
+    assert noise == pytest.approx(0.5 / 2, rel=0.05)
+    np.testing.assert_array_equal(train_once(Watching), START)
+    assert sorted(seen) == [False, False, True]
+
+
 @pytest.mark.parametrize(
     ("kind", "settings", "words"),
     [
-        pytest.param(CLIENT_SIDE, {"feedback": "ef"}, 'but feedback="ef', id="ef"),
-        pytest.param(CLIENT_SIDE, {"uplink": "natural()"}, "but natural", id="uplink"),
+        pytest.param(
+            CLIENT_SIDE,
+            {"feedback": "ef21", "memory": "per-node"},
+            'but feedback="ef21',
+            id="ef21",
+        ),
         pytest.param(SERVER_SIDE, {"linear": True}, "omit linear=", id="linear"),
         pytest.param(SERVER_SIDE, {"moments": True}, "omit moments=", id="moments"),
     ],
 )
-@pytest.mark.quick_cases("ef")
+@pytest.mark.quick_cases("ef21")
 def test_an_unsafe_setting_warns_instead_of_raising(kind, settings, words):
     strategy = Compressed(hold(create_private(kind)), **settings)
     with logged() as lines:
@@ -259,15 +283,11 @@ def test_a_checkpoint_that_overlooked_the_clipping_resumes_safely(tmp_path):
     del hiding.inner
     earlier = Compressed(hiding, checkpoint=path)
     before = run(earlier, grid)
-    assert downlink_of(earlier).activity.updates
 
     requests = record_requests(grid)
     resumed = Compressed(hold(create_private(CLIENT_SIDE)), resume=path)
-    with logged() as lines:
-        after = run(resumed, grid, num_rounds=3)
-    assert sum("had no privacy guarantee" in x for x in lines) == 1
-    assert {x.feedback for x in requests} == {"plain"}
-    assert not downlink_of(resumed).activity.updates
+    after = run(resumed, grid, num_rounds=3)
+    assert {x.limits_norm for x in requests} == {True}
     assert resumed.ledger.round(3)["dropped"] == 0
     assert 0.1 < np.linalg.norm(after - before) < 0.5
 
@@ -284,12 +304,10 @@ def describe_requests(requests):
 def test_a_resumed_run_reveals_no_more_than_an_uninterrupted_one(
     kind, was_overlooked, tmp_path
 ):
-    """Earlier releases stored what they derived from single updates, such as a step."""
-
     def observe_last_round(strategy, grid, num_rounds):
         requests = record_requests(grid)
         run(strategy, grid, num_rounds)
-        return describe_requests(requests[-3:]), downlink_of(strategy).activity.updates
+        return describe_requests(requests[-3:])
 
     whole = Compressed(hold(create_private(kind)), seed=0)
     expected = observe_last_round(whole, create_grid(KINDS[kind][1]), 3)
@@ -299,8 +317,7 @@ def test_a_resumed_run_reveals_no_more_than_an_uninterrupted_one(
     if was_overlooked:
         del holder.inner
     earlier = Compressed(holder, checkpoint=path, seed=0)
-    requests, sizes = observe_last_round(earlier, grid, 2)
-    assert any(x.relative_step for x in requests) == bool(sizes) == was_overlooked
+    run(earlier, grid, 2)
 
     resumed = Compressed(hold(create_private(kind)), resume=path, seed=0)
     assert observe_last_round(resumed, grid, 3) == expected

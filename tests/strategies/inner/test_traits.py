@@ -221,7 +221,9 @@ CLIENT_SIDE = {
 
 
 @pytest.mark.parametrize("name", CLIENT_SIDE)
-@pytest.mark.parametrize("uplink", ["identity()", "*: topk(fraction=0.5)"])
+@pytest.mark.parametrize(
+    "uplink", ["identity()", "*: topk(fraction=0.5)", "*: randk(fraction=0.5)"]
+)
 @pytest.mark.quick_cases("*: topk(fraction=0.5)-fixed")
 def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
     make, clipping_mod = CLIENT_SIDE[name]
@@ -242,28 +244,17 @@ def test_the_defaults_keep_the_clipping_norm(
     app = quadratic_app([CompressionMod(), clipping_mod])
     result = train(strategy, app, num_rounds=1)
     assert 0.1 < np.linalg.norm(result.arrays["w"].numpy()) <= 1.0
-    assert str(strategy.feedback) == "plain"
-    assert 'uses feedback="plain" and uplink="*: topk(fraction=0.3)"' in caplog.text
+    assert strategy.feedback.name == "ef"
     assert "sampled with seed=3" in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("uplink", "feedback", "culprit"),
-    [
-        ("auto", "ef", 'feedback="ef"'),
-        ("identity()", "ef", 'feedback="ef"'),
-        ("*: topk(fraction=0.1)", "ef21", 'feedback="ef21"'),
-        ("*: randk(fraction=0.1)", "plain", r"randk\(fraction=0.1\)"),
-        ("topk(fraction=0.1)", "plain", r"f16\(\)"),  # which small tensors get
-    ],
-)
 @pytest.mark.parametrize("linear", [None, True])
-def test_settings_that_could_undo_clipping_are_rejected(
-    uplink: str, feedback: str, culprit: str, linear: bool | None
+def test_a_stateful_method_could_undo_clipping_and_is_rejected(
+    linear: bool | None,
 ) -> None:
     make, _ = CLIENT_SIDE["fixed"]
-    with pytest.raises(SettingError, match=f"clipping, but .*{culprit}"):
-        Compressed(make(), uplink, feedback, linear=linear)
+    with pytest.raises(SettingError, match='clipping, but feedback="ef21"'):
+        Compressed(make(), "*: topk(fraction=0.1)", "ef21", linear=linear)
 
 
 @pytest.mark.parametrize("wrapped", [False, True])

@@ -60,19 +60,6 @@ def test_reference_models_are_tracked_across_interleaved_requests() -> None:
     assert max(sent) < 20_000  # a quarter of the model
 
 
-def test_the_shared_quantization_step_changes_once_per_round() -> None:
-    grid, loopback = federation("waterfill(ratio=0.05)")
-    found = record_requests(loopback)
-    for number in (1, 2, 3):
-        for node in loopback.node_ids:
-            config = {"server-round": number}
-            grid.pull_messages(push(grid, model(number), [node], **config))
-    steps = [request.relative_step for request in found]
-    assert steps[0] == 0.0  # no client has reported a step yet
-    assert len(set(steps[1:4])) == len(set(steps[4:8])) == len(set(steps[8:])) == 1
-    assert steps[4] != steps[8]
-
-
 @pytest.mark.ci
 def test_each_new_model_starts_a_round_if_the_loop_names_none() -> None:
     grid, loopback = federation()

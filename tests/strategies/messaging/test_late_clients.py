@@ -12,11 +12,9 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
-from fl_lowrank.clients import CompressionMod, ContextHome, request_mod
+from fl_lowrank.clients import CompressionMod, ContextHome
 from fl_lowrank.compressors.allocation.bit_limit import MIN_LIMIT_BYTES
-from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ErrorCode
-from fl_lowrank.protocol_versions import LATE_CLIENTS, WINDOWS
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.messaging import late_clients
 from fl_lowrank.strategies.nodes import waiting
@@ -76,12 +74,8 @@ def get_record(strategy):
     return run_state_of(strategy).clients.get_entry("partition-0").reference
 
 
-def use_last_release(monkeypatch, end: str) -> None:
-    """Let one end announce the protocol version of release 0.21."""
-    if end == "client":
-        monkeypatch.setattr(request_mod, "NEWEST", WINDOWS)
-    else:
-        monkeypatch.setattr(late_clients, "is_deployed", lambda: False)
+def disable_catching_up(monkeypatch) -> None:
+    monkeypatch.setattr(late_clients, "is_deployed", lambda: False)
 
 
 def test_a_slow_client_catches_up_from_one_first_message(monkeypatch):
@@ -121,7 +115,7 @@ def test_the_bit_limit_applies_to_a_late_client_without_a_residual(
     mods = [CompressionMod(memory=ContextHome()), add_noise]
     grid = create_queue_grid(monkeypatch, Link(math.inf, lost={1}), 1, mods)
     if not is_late:
-        use_last_release(monkeypatch, "client")
+        disable_catching_up(monkeypatch)
     strategy = Compressed(create_fedavg(), downlink=None)
     strategy.start(grid, record_of(w=noise), 2, TIMEOUT)
     assert (grid.jobs[1].reply_bytes < 1.12 * MIN_LIMIT_BYTES) == is_late
@@ -193,14 +187,14 @@ def test_a_fleet_of_only_slow_clients_catches_up(monkeypatch):
     grid = create_queue_grid(monkeypatch, Link(), num_nodes=1)
     result = run(grid, 6)
     assert_catches_up(result, 6, by_round=5)
-    assert list_contributions(result)[0] > 3  # three empty rounds would end a run
+    assert list_contributions(result)[0] > 3
 
 
-def test_a_fleet_that_never_fits_gets_twenty_more_rounds(monkeypatch):
+def test_a_fleet_that_never_fits_returns_no_model_and_names_the_timeout(monkeypatch):
     grid = create_queue_grid(monkeypatch, Link(1000.0, {1: 1e4}), num_nodes=1)
-    with pytest.raises(ProtocolError, match="3 rounds in a row without a usable reply"):
-        run(grid, 30, timeout=2.0)
-    assert grid.jobs[-1].round == 23
+    with logged() as lines:
+        assert not run(grid, 25, timeout=2.0).arrays
+    assert sum("raise the timeout" in line for line in lines) == 25
 
 
 def test_a_client_that_never_fits_is_sent_no_second_model(monkeypatch):
@@ -247,8 +241,8 @@ def send_model(grid, ttl=None, timeout=TIMEOUT):
     ("ttl", "settings", "expected"),
     [
         pytest.param(None, {}, 20 * TIMEOUT, id="twenty deadlines"),
-        pytest.param(55.0, {}, 55.0, id="the app's limit"),
-        pytest.param(4.0, {}, 4.0, id="a short limit"),
+        pytest.param(55.0, {}, 20 * TIMEOUT, id="the app's limit"),
+        pytest.param(4.0, {}, 20 * 4.0, id="a short limit"),
         pytest.param(None, {"downlink": None}, TIMEOUT, id="plain models"),
     ],
 )
@@ -442,7 +436,7 @@ def test_a_slow_client_catches_up_with_moments(monkeypatch):
 def test_a_held_privacy_wrapper_gets_the_same_errors(monkeypatch):
     """Flower's wrapper skips a round with an error, and so releases no model."""
 
-    def list_replies(*, is_last_release):
+    def list_replies(*, is_disabled):
         seen = []
 
         class Watching(DifferentialPrivacyServerSideFixedClipping):
@@ -451,8 +445,8 @@ def test_a_held_privacy_wrapper_gets_the_same_errors(monkeypatch):
                 return super().aggregate_train(server_round, replies)
 
         with monkeypatch.context() as patch, seeded_noise():
-            if is_last_release:
-                use_last_release(patch, "client")
+            if is_disabled:
+                disable_catching_up(patch)
             grid = create_queue_grid(patch, Link(FAST, {2: 1.3 * TIMEOUT}))
             push = grid.push_messages  # a slow push lets a request expire in the wait
             grid.push_messages = lambda m: grid.clock.advance(0.2) or push(m)
@@ -460,8 +454,8 @@ def test_a_held_privacy_wrapper_gets_the_same_errors(monkeypatch):
             run(CompressedGrid(grid, strategy=strategy), 3, strategy)
         return seen
 
-    found = list_replies(is_last_release=False)
-    assert found == list_replies(is_last_release=True)
+    found = list_replies(is_disabled=False)
+    assert found == list_replies(is_disabled=True)
     assert [set(codes) for codes in found] == [
         {False},
         {False, ErrorCode.MESSAGE_UNAVAILABLE},
@@ -486,15 +480,15 @@ STALLS = [
 
 @pytest.mark.parametrize(("kind", "seconds"), STALLS)
 @pytest.mark.quick_cases("default-24", "without state-24", "plain models-24")
-def test_a_stall_costs_no_more_rounds_than_with_the_last_release(
+def test_a_stall_costs_no_more_rounds_than_without_catching_up(
     kind, seconds, monkeypatch
 ):
     link, settings = KINDS[kind]
     num_rounds, found = 5 + seconds // 10, []
-    for is_last_release in False, True:
+    for is_disabled in False, True:
         with monkeypatch.context() as patch:
-            if is_last_release:
-                use_last_release(patch, "client")
+            if is_disabled:
+                disable_catching_up(patch)
             grid = create_queue_grid(patch, replace(link, stalls={4: seconds}), 1)
             result = run(grid, num_rounds, Compressed(create_fedavg(), **settings))
         found.append(set(list_contributions(result)))
@@ -512,34 +506,37 @@ def test_a_client_without_state_is_not_trapped_by_wrong_guesses(monkeypatch):
     assert 2 not in rounds
 
 
-@pytest.mark.parametrize("end", ["client", "server"])
-def test_a_pair_with_the_last_release_stays_as_it_is(end, monkeypatch):
-    use_last_release(monkeypatch, end)
-    grid = create_queue_grid(monkeypatch, Link(0.5 * SLOW), num_nodes=1)
-    with pytest.raises(ProtocolError, match="3 rounds in a row"):
-        run(grid, 5)
-    assert [job.is_first for job in grid.jobs] == [True] * 3
-    assert [job.ttl for job in grid.jobs] == pytest.approx([2 * TIMEOUT] * 3, abs=0.1)
-    assert {job.request.protocol_version for job in grid.jobs} == {WINDOWS}
-    assert not any(job.request.is_late for job in grid.jobs)
-    assert "catching up" not in grid.jobs[0].refusal
-
-
-def test_a_punctual_fleet_trains_as_with_the_last_release(monkeypatch):
+def test_catching_up_changes_nothing_for_a_punctual_fleet(monkeypatch):
     found = []
-    for is_last_release in False, True:
+    for can_catch_up in True, False:
         with monkeypatch.context() as patch:
-            if is_last_release:
-                use_last_release(patch, "client")
+            if not can_catch_up:
+                disable_catching_up(patch)
             grid = create_queue_grid(patch, Link(FAST), num_nodes=1)
-            strategy = Compressed(create_fedavg(evaluates=True), seed=0)
-            result = run(grid, 2, strategy)
-        sizes = [len(job.request.pack()) for job in grid.jobs]
-        sizes += [strategy.ledger.bytes_of(direction=way) for way in ("up", "down")]
-        found.append((sizes, result.arrays["w"].data))
-        version = WINDOWS if is_last_release else LATE_CLIENTS
-        assert {job.request.protocol_version for job in grid.jobs} == {version}
+            result = run(grid, 2, Compressed(create_fedavg(evaluates=True), seed=0))
+        found.append(result.arrays["w"].data)
+        assert {job.request.can_catch_up for job in grid.jobs} == {can_catch_up}
     assert found[0] == found[1]
+
+
+def test_a_slow_client_catches_up_without_an_evaluate_function(monkeypatch):
+    grid = create_queue_grid(monkeypatch, Link())
+    grid._app._registered_funcs.pop("evaluate.default")
+    strategy = Compressed(create_fedavg(evaluates=True), seed=0)
+    assert_catches_up(run(grid, 6, strategy), 6, by_round=5)
+
+
+def test_only_an_evaluation_doubles_a_deadline(monkeypatch):
+    grid = create_queue_grid(monkeypatch, Link(FAST, {2: 2.5 * TIMEOUT}))
+    run(grid, 5)
+    assert grid.trained == [1, 2, 4, 5]  # round 3 has ended when the stall ends
+
+
+@pytest.mark.parametrize(("num_rounds", "warns"), [(1, True), (6, False)])
+def test_a_run_warns_of_clients_that_are_still_late(num_rounds, warns, monkeypatch):
+    with logged() as lines:
+        run(create_queue_grid(monkeypatch, Link()), num_rounds)
+    assert any("still late: " in x and "partition-0" in x for x in lines) == warns
 
 
 def test_under_fedbuff_a_late_client_only_stores_the_model(monkeypatch):

@@ -12,7 +12,6 @@ from flwr.app import ArrayRecord, Message
 from flwr.serverapp.strategy import FedAvg, FedMedian, Strategy
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.errors import ProtocolError
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.strategies import Compressed, CompressedGrid
@@ -132,7 +131,7 @@ def rotated(num_rounds: int) -> np.ndarray:
 def test_array_that_must_be_lossless_is_named(
     make: type[FedAvg], downlink: str | None
 ) -> None:
-    """The exact global model does not help, so the run rolls back one round."""
+    """The exact global model does not help, so the run probes and then rolls back."""
     strategy = Compressed(
         make(fraction_evaluate=0.0), "*: topk(k=30)", downlink=downlink, seed=0
     )
@@ -144,15 +143,15 @@ def test_array_that_must_be_lossless_is_named(
             num_rounds=10,
         )
     warnings = [line for line in lines if "failed on a model" in line]
-    assert len(warnings) == 2
+    assert len(warnings) == 3
     assert all("'q'" in line and "exact=[...]" in line for line in warnings)
-    assert "from now on" in warnings[1]
+    assert "from now on" in warnings[2]
     found = result.arrays["q"].numpy()
     assert np.abs(found @ found.T - np.eye(20)).max() < 1e-3
     lost = 10 - [np.allclose(found, rotated(n), atol=1e-3) for n in range(11)].index(
         True
     )
-    assert lost <= 3
+    assert lost <= 5  # the harmful round, two tries, the probe and the last failure
 
 
 @pytest.mark.ci
@@ -223,7 +222,7 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
     *_, last = rounds = strategy.ledger.rounds()
     assert last["bytes_up"] < zeros.nbytes
     assert last["bytes_down"] < zeros.nbytes
-    assert sum(row["bytes_up"] > zeros.nbytes for row in rounds) == num_failures - 1
+    assert all(row["bytes_up"] < zeros.nbytes for row in rounds)
 
 
 @pytest.mark.parametrize("wraps_grid", [False, True])
@@ -265,14 +264,12 @@ def test_clients_that_need_the_exact_global_model_lose_one_round(
     assert 'downlink=None and feedback="ef(ahead=0)"' in warning
 
 
-def train_through_outage(rounds, front_end, error=None, **settings):
+def train_through_outage(rounds, front_end, error, **settings):
     """Return the ledger of ten rounds, in some of which all clients fail."""
     calls, noise = iter(range(10**6)), np.random.default_rng(0)
 
     def step(arrays: Arrays, partition: int) -> Arrays:
         if next(calls) // 2 + 1 in rounds:
-            if error is None:
-                return {"w": arrays["w"] * np.nan}
             raise error
         return {"w": arrays["w"] + noise.normal(size=(100, 80)).astype(np.float32)}
 
@@ -317,10 +314,53 @@ def test_silent_clients_do_not_end_a_run_that_has_worked(resumes, tmp_path) -> N
     assert replies[-1] == 2
 
 
-@pytest.mark.ci
-def test_refused_updates_end_a_run_that_has_worked() -> None:
-    with pytest.raises(ProtocolError, match=r"3 rounds in a row .*finite"):
-        train_through_outage(range(3, 6), Compressed)
+def add_ones(arrays: Arrays, round_: int) -> Arrays:
+    noise = np.random.default_rng(round_).normal(1.0, 0.3, (50, 40))
+    return {"w": arrays["w"] + noise.astype(np.float32)}
+
+
+def train_by_round(step, num_rounds, **settings):
+    """Run ``step(arrays, round)`` on two clients; return the mean weight and ledger."""
+    models = []
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0, **settings)
+    result = train(
+        strategy,
+        grid=LoopbackGrid(app_of(lambda arrays, _: step(arrays, len(models))), 2),
+        arrays=record_of(w=np.zeros((50, 40), np.float32)),
+        num_rounds=num_rounds,
+        evaluate_fn=lambda _, arrays: models.append(arrays),
+    )
+    return float(result.arrays["w"].numpy().mean()), strategy.ledger
+
+
+@pytest.mark.parametrize(
+    ("factor", "feedback"),
+    [(np.nan, "ef"), (1e25, "ef"), (1e8, "ef(precision=float16)")],
+)
+def test_diverged_training_does_not_end_a_run(factor, feedback) -> None:
+    def step(arrays: Arrays, round_: int) -> Arrays:
+        w = add_ones(arrays, round_)["w"]
+        return {"w": w * np.float32(factor) if 2 <= round_ <= 5 else w}
+
+    mean, _ = train_by_round(step, 6, feedback=feedback)
+    assert mean == pytest.approx(2.0, abs=0.2)
+
+
+@pytest.mark.parametrize(
+    "outage", [[1, 2, 3], [2], [2, 3], [3, 4, 5], [2, 3, 5, 6]], ids=str
+)
+@pytest.mark.quick_cases("[2]", "[3, 4, 5]")
+def test_an_outage_costs_neither_a_finished_round_nor_the_savings(outage) -> None:
+    def step(arrays: Arrays, round_: int) -> Arrays:
+        if round_ in outage:
+            raise ConnectionError("no data store")
+        return add_ones(arrays, round_)
+
+    mean, ledger = train_by_round(step, 10, downlink=True)
+    assert mean == pytest.approx(10 - len(outage), abs=0.2)
+    last = ledger.round(10)
+    assert last["bytes_up"] < last["bytes_up_dense"] / 2
+    assert last["bytes_down"] < last["bytes_down_dense"] / 2
 
 
 @pytest.mark.ci
@@ -347,8 +387,11 @@ def test_an_app_that_always_fails_triggers_no_recovery() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         raise RuntimeError("no data here")
 
-    with logged() as lines, pytest.raises(ProtocolError, match="no data here"):
-        train(Compressed(FedAvg(), seed=0), app_of(step), num_rounds=9)
+    with logged() as lines:
+        result = train(Compressed(FedAvg(), seed=0), app_of(step), num_rounds=5)
+    assert not result.arrays
+    (warning,) = (line for line in lines if "ends while all clients fail" in line)
+    assert "no data here" in warning
     assert not any("failed on a model" in line for line in lines)
 
 
@@ -408,7 +451,7 @@ def test_a_large_last_good_model_is_a_copy_outside_the_ram(monkeypatch) -> None:
     tracemalloc.start()
     try:
         sent = record_of(w=w)
-        recovery.record_success(1, sent, lossy=["w"])
+        recovery.record_success(1, sent, lossy=["w"], trainers=["a"])
         sent["w"] = record_of(w=np.zeros(1))["w"]  # as the app may
         held, _ = tracemalloc.get_traced_memory()
     finally:

@@ -29,6 +29,11 @@ def test_each_client_gets_its_own_learning_rate_and_seed():
     assert len({request.seed for request in requests}) == 3
 
 
+def test_a_learning_rate_may_be_text():
+    requests = send_rates("0.1", "3e-3", "cosine")
+    assert [request.learning_rate for request in requests] == [0.1, 0.003, 1.0]
+
+
 def test_a_step_is_skipped_only_if_every_rate_is_zero():
     assert [request.zero_step for request in send_rates(0.0, 0.0)] == [True, True]
     found = [(x.zero_step, x.learning_rate) for x in send_rates(0.0, 0.3)]

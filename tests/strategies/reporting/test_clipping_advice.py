@@ -1,4 +1,4 @@
-"""The warning about clipped updates advises only the settings that a run lacks."""
+"""The warning about clipped updates names only the settings that can lengthen them."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def take_clipped_step(model, client, round_):
 @pytest.mark.parametrize("feedback", ["plain", "ef"])
 @pytest.mark.parametrize("uplink", [TOPK, "natural()"])
 @pytest.mark.quick_cases("natural()-ef-legacy")
-def test_only_missing_settings_are_advised(api, feedback, uplink):
+def test_only_unsafe_settings_are_named(api, feedback, uplink):
     initial = np.random.default_rng(0).standard_normal((40, 50), np.float32)
     app = ListApp([initial], take_clipped_step, num_rounds=2)
     text = " ".join(app.run(api, {"feedback": feedback, "uplink": uplink}).warnings)
-    assert ('feedback="plain"' in text) == (feedback != "plain")
-    assert (TOPK in text) == (uplink != TOPK)
-    assert ("clipped" in text) == ((feedback, uplink) != ("plain", TOPK))
+    assert ('feedback="ef' in text) == (feedback != "plain")
+    assert ("natural()" in text) == (uplink != TOPK)
+    assert ('use uplink="auto"' in text) == ((feedback, uplink) != ("plain", TOPK))

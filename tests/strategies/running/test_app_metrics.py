@@ -11,6 +11,7 @@ import torch
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.compat.checkpoints import _upgrade_metrics
 from fl_lowrank.strategies import Compressed, FedBuff
 from fl_lowrank.strategies.checkpoint.metric_lines import decode_metrics
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -87,4 +88,5 @@ def test_metrics_in_a_dict_keep_their_types_across_a_resume(make, tmp_path):
 
 
 def test_a_dict_in_an_older_checkpoint_can_be_read():
-    assert decode_metrics(b'[2, {"site": "first"}]') == (2, {"site": "first"})
+    line = _upgrade_metrics(np.frombuffer(b'[2, {"site": "first"}]', np.uint8))
+    assert decode_metrics(line.tobytes()) == (2, {"site": "first"})

@@ -5,7 +5,7 @@ from __future__ import annotations
 #: The linked sections of ``docs/benchmarks.md``. The others are in ``docs/results``.
 _MAIN_SECTIONS = (
     *("summary", "where-the-default-loses-accuracy", "the-three-families"),
-    *("why-not-something-simpler", "slow-links", "when-compression-saves-time"),
+    *("slow-links", "when-compression-saves-time"),
     "ram-and-cpu-time",
 )
 

@@ -24,7 +24,7 @@ D = 100_000
 
 def bits(compressor: fll.Compressor, x: Tensor, key: int = 0) -> int:
     payload, _ = compressor.encode(x, {}, fll.rng.stream(30, key))
-    return 8 * len(fll.pack(payload, packed=False))
+    return 8 * len(fll.pack(payload))
 
 
 def typical_inputs() -> dict[str, Tensor]:

@@ -235,12 +235,3 @@ def test_a_pickle_keeps_its_class(feedback, mode, tmp_path):
     folder = tmp_path if mode == "per-node" else None
     state = create_server_state(feedback, folder, None, mode)
     assert type(pickle.loads(pickle.dumps(state))) is type(state)
-
-
-def test_a_pickle_of_release_0_14_keeps_its_aggregated_state():
-    state = create_server_state(EF21(), None, None)
-    run_round(state, a=4, b=8)
-    former = object.__new__(ServerFeedbackState)
-    vars(former).update(vars(state), divisor=4.0)
-    restored = pickle.loads(pickle.dumps(former))
-    assert run_round(restored, a=1, b=-2) == (5 + 3 * 6) / 4

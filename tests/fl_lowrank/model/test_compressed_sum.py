@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
 from fl_lowrank.model.group_table import write_group_table
 from fl_lowrank.model.reading import read_payloads, split_update
+from fl_lowrank.numerics.partial_sums import LowRankPlusSparse
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import pack_body
@@ -80,6 +82,29 @@ def test_sum_of_messages(spec: str) -> None:
         # Both add float32 values in float64, and differ only in their order.
         torch.testing.assert_close(exact[name], parts.sum(0), rtol=1e-13, atol=1e-13)
         torch.testing.assert_close(total[name], parts.sum(0), rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize("spec", [x for x in SPECS if "sketch" not in x])
+@pytest.mark.quick_cases("waterfill(ratio=0.2)", "flat(inner=topk(fraction=0.05))")
+def test_scaled_tensors_are_summed_as_they_decode(spec: str) -> None:
+    (data,) = messages([spec]).values()
+    scales = {"a": 0.5, "b": 0.0, "c": 0.25}
+    sums = UpdateSum(LAYOUT)
+    (parsed,) = sums.parse_updates([replace(split_update(data, LAYOUT), scales=scales)])
+    sums.add_update("client", parsed)
+    expected = {name: scales.get(name, 1.0) * x for name, x in decoded(data).items()}
+    torch.testing.assert_close(dict(sums.finalize()[0]), expected, rtol=1e-5, atol=1e-5)
+
+
+def test_scaled_factors_and_values_stay_compressed() -> None:
+    x = update(0)
+    x["a"] += 9.0 * torch.outer(x["a"][:, 0], x["a"][0])
+    data, _ = ModelCodec("waterfill(ratio=0.1)").encode(x, {}, stream(3))
+    scaled = replace(split_update(data, LAYOUT), scales={"a": 0.5})
+    (parsed,) = UpdateSum(LAYOUT).parse_updates([scaled])
+    addend = next(x for names, x in parsed.parts if "a" in names)
+    assert isinstance(addend, LowRankPlusSparse)
+    assert addend.matrices
 
 
 def test_one_message_is_added_bit_for_bit() -> None:

@@ -40,13 +40,11 @@ def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> N
     codec = ModelCodec(
         data.draw(st.sampled_from(SPECS)),
         told=step and Waterfill(overall=step),
-        share=data.draw(st.sampled_from([0.0, 0.5, 1.0, 30.0])),
     )
     encoded = codec.encode(update, {}, rng.stream(0))
     decoded = codec.decode(encoded[0], layout_of(update))
     assert all(x.isfinite().all() for x in decoded.values())
-    loss = encoded.measure_distortion()
-    assert np.isfinite([loss.nmse, loss.overall, loss.step]).all()
+    assert 0.0 <= encoded.measure_shared_nmse() <= 1.0
 
 
 @pytest.mark.parametrize("largest", [1, 3, 40])

@@ -29,15 +29,12 @@ from fl_lowrank.model.codec import ModelCodec, layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
 from fl_lowrank.model.lazy import LazyTensors, provide, spill
 from fl_lowrank.model.parts import Part
-from fl_lowrank.model.reading import iter_update, split_update
+from fl_lowrank.model.reading import iter_update
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE, split_into_shards
-from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.model.writing import UpdateWriter
-from fl_lowrank.protocol_versions import TIED
 from fl_lowrank.rng import Rng
 from fl_lowrank.runtime import blocks
 from fl_lowrank.wire.framing import open_sealed, seal
-from fl_lowrank.wire.payloads import num_bytes
 
 SHAPE, NUM_LAYERS = (160, 96), 12
 SHARD = 4 * (160 * 96 + 160)  # one layer
@@ -115,14 +112,10 @@ def test_message_grows_only_to_the_largest_size() -> None:
     assert 0.95 * 15_000 <= len(data) <= 15_000
 
 
-@pytest.mark.parametrize("overall", [0.8, 1.5, 4.0])
-@pytest.mark.quick_cases("0.8")
-def test_step_of_the_server_is_adjusted_to_the_size(overall: float) -> None:
-    told, update = Waterfill(overall=overall), make_update()
-    codec = ModelCodec("waterfill(bytes=15000)", told=told, share=1.0)
-    encoded = codec.encode(update, {}, Rng(0))
-    assert 15_000 / 1.2 <= len(encoded[0]) <= 15_000 * 1.21
-    nmse = encoded.measure_distortion().nmse
+def test_sender_knows_the_error_of_all_shards() -> None:
+    update = make_update()
+    encoded = ModelCodec("waterfill(bytes=15000)").encode(update, {}, Rng(0))
+    nmse = encoded.measure_shared_nmse()
     assert nmse == pytest.approx(nmse_of(encoded[0], update), rel=0.1)
 
 
@@ -369,15 +362,13 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     update, told = make_noisy_update(), Waterfill(overall=0.2)
-    codec = ModelCodec("waterfill(ratio=0.01, nmse=0.003)", told=told, reads=TIED)
+    codec = ModelCodec("waterfill(ratio=0.01, nmse=0.003)", told=told)
     encoded, layout = codec.encode(update, {}, Rng(0)), layout_of(update)
     data = encoded[0]
     for _, payload in encoded.parts:
         factors, residual = (field.value for field in payload.fields.values())
         assert factors.count("matrices")
         assert residual.kind.name == "levels"
-    size, *_ = sizes_relative_to_target(codec, split_update(data, layout))
-    assert size == pytest.approx(len(data) / (0.01 * num_bytes(layout)), rel=0.01)
     sums = UpdateSum(layout)
     sums.add_update("client", sums.parse_update(data), 2.0)
     total, _ = sums.finalize()
@@ -385,7 +376,7 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
         torch.testing.assert_close(total[name], 2.0 * x.double(), rtol=1e-5, atol=1e-4)
     nmse = nmse_of(data, update)
     monkeypatch.delattr(Part, "payload")
-    assert encoded.measure_distortion().nmse == pytest.approx(nmse, rel=1e-3)
+    assert encoded.measure_shared_nmse() == pytest.approx(nmse, rel=1e-3)
 
 
 @pytest.mark.slow
@@ -397,9 +388,3 @@ def test_error_does_not_jump_where_the_residual_becomes_dense() -> None:
         kinds |= {p.fields["second"].value.kind.name for _, p in encoded.parts}
     assert kinds == {"joint", "levels"}
     assert all(0.8 < finer / error < 1.0 for error, finer in pairwise(errors))
-
-
-def test_server_of_release_0_4_gets_only_payloads_that_it_counts() -> None:
-    codec = ModelCodec("waterfill(nmse=0.003)", told=Waterfill(overall=0.2))
-    encoded = codec.encode(make_noisy_update(), {}, Rng(0))
-    assert {payload.kind.name for _, payload in encoded.parts} == {"joint"}

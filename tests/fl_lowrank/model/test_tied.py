@@ -11,7 +11,6 @@ from fl_lowrank.codecs.numbers import write_varint
 from fl_lowrank.errors import WireError
 from fl_lowrank.model.codec import layout_of, read_sizes
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.protocol_versions import CLASSED, TIED
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.framing import seal
 from tests.support.instances import INSTANCES
@@ -26,10 +25,8 @@ def update(seed: int, *, tied: bool = True) -> dict[str, Tensor]:
     return {"embed": embedding, "mid": draws.child(2).normal(60, 20), "head": head}
 
 
-def encoded(
-    x: dict[str, Tensor], spec: str | Compressor, *, tied: bool = True
-) -> bytes:
-    return ModelCodec(spec, reads=TIED if tied else CLASSED).encode(x, {}, DRAWS)[0]
+def encoded(x: dict[str, Tensor], spec: str | Compressor) -> bytes:
+    return ModelCodec(spec).encode(x, {}, DRAWS)[0]
 
 
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
@@ -43,7 +40,7 @@ def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> Non
     assert sizes["embed", "head"] == 0  # the tie costs no extra payload
     assert sorted({name for names in sizes for name in names}) == sorted(x)
     found = ModelCodec.decode(data, layout_of(x))
-    sender = ModelCodec(compressor, reads=TIED).encode(x, {}, DRAWS)
+    sender = ModelCodec(compressor).encode(x, {}, DRAWS)
     for name, reconstructed in sender.reconstruct(layout_of(x)).items():  # no decoding
         assert torch.equal(reconstructed, found[name])
     assert torch.equal(found["head"], found["embed"])
@@ -51,14 +48,14 @@ def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> Non
     assert not torch.equal(found["head"], found["embed"])
 
 
-def test_untied_tensors_are_encoded_unchanged() -> None:
+def test_other_tensors_are_not_tied() -> None:
     """Covers tensors that differ, are all zero, or match different rules."""
     for spec, x in [
         ("*: topk(k=30)", update(0, tied=False)),
         ("*: topk(k=30)", {n: torch.zeros(30, 20) for n in "ab"}),
         ("head: identity(); *: topk(k=30)", update(0)),
     ]:
-        assert encoded(x, spec) == encoded(x, spec, tied=False)
+        assert not ModelCodec(spec).encode(x, {}, DRAWS).tied
 
 
 @pytest.mark.parametrize("spec", ["waterfill(ratio=0.2)", "*: powersgd(rank=2)"])
@@ -74,7 +71,7 @@ def test_untied_tensors_are_encoded_unchanged() -> None:
     "all tied-*: powersgd(rank=2)", "some tied-waterfill(ratio=0.2)"
 )
 def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) -> None:
-    """Some clients may run an older release, or may have untied the tensors."""
+    """Some clients may have untied the tensors."""
     layout = layout_of(update(0))
     sums = UpdateSum(layout)
     expected = {name: torch.zeros(60, 20, dtype=torch.float64) for name in layout}

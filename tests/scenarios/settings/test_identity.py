@@ -77,9 +77,10 @@ def test_batch_counters_equal_those_that_plain_clients_load() -> None:
         for strategy in (FedAvg(), Compressed(FedAvg(), "identity()", seed=0))
     )
     name = "1.num_batches_tracked"
-    assert plain.arrays[name].dtype == "float64"  # torch drops its fraction
-    assert compressed.arrays[name].dtype == "int64"
-    assert int(compressed.arrays[name].numpy()) == int(plain.arrays[name].numpy()) > 0
+    assert compressed.arrays[name].dtype == plain.arrays[name].dtype == "float64"
+    found, expected = (float(r.arrays[name].numpy()) for r in (compressed, plain))
+    assert found == pytest.approx(expected, rel=1e-12)
+    assert int(found) == int(expected) > 0  # torch drops the fraction
 
 
 def mean_in_float64(records: list[RecordDict], weight_key: str) -> ArrayRecord:

@@ -70,13 +70,7 @@ IDENTITY = {"uplink": "identity()"}
 
 #: The strategy, rejected settings, the error's advice, and the recommended settings.
 REJECTED: list[tuple[Callable[[], Strategy], dict[str, Any], str, dict[str, Any]]] = [
-    (
-        clipped_by_clients,
-        {"feedback": "ef", "uplink": "natural()"},
-        'use feedback="plain" and compressors that do not increase the norm, such as '
-        'uplink="*: topk(fraction=0.3)"',
-        {"feedback": "plain", "uplink": "*: topk(fraction=0.3)"},
-    ),
+    (clipped_by_clients, EF21, 'use feedback="ef"', EF21 | {"feedback": "ef"}),
     (median, EF21, 'use memory="per-node"', EF21 | {"memory": "per-node"}),
     (median, EF21, 'or feedback="ef"', EF21 | {"feedback": "ef"}),
     (clipped_by_server, PLAIN | {"linear": True}, "omit linear=", PLAIN),

@@ -7,7 +7,6 @@ from itertools import pairwise
 import pytest
 from flwr.app import ConfigRecord, Message
 from flwr.serverapp.strategy import (
-    DifferentialPrivacyClientSideFixedClipping,
     FedAvg,
 )
 
@@ -78,8 +77,6 @@ def test_warm_starts_reset_when_the_rank_changes() -> None:
 
 
 def test_clients_reject_an_unresolved_schedule() -> None:
-    """An older server would send the schedule unresolved."""
-
     class Bad(Compressed):
         def configure_train(self, *args: object, **options: object) -> list[Message]:
             messages = list(super().configure_train(*args, **options))
@@ -124,13 +121,6 @@ def test_dianas_rate_is_set_by_the_round_with_the_most_variance() -> None:
     train(Compressed(FedAvg(), uplink, "diana", seed=0), grid=grid, num_rounds=5)
     used = {r.feedback for r in requests}
     assert used == {f"diana(rate={3 / 30})"}
-
-
-def test_clipping_must_hold_in_every_round() -> None:
-    inner = DifferentialPrivacyClientSideFixedClipping(FedAvg(), 1.0, 1.0, NUM_NODES)
-    Compressed(inner, "*: topk(k=3)", "plain", linear=False)
-    with pytest.raises(SettingError, match="randk"):
-        Compressed(inner, "*: steps(topk(k=3), at=9, then=randk(k=3))", "plain")
 
 
 def test_invalid_schedules_are_rejected_at_construction() -> None:

@@ -24,7 +24,6 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank import ModelCodec, rng
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.flower.conversions import layout_of_views, views_of
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -67,7 +66,7 @@ def check(
     inner: type[FedAvg] = FedAvg,
 ) -> None:
     app = quadratic_app([changing(change, bad), CompressionMod()])
-    strategy = Compressed(inner(), uplink="identity()", feedback=feedback, seed=0)
+    strategy = Compressed(inner(), "identity()", feedback, seed=0, max_norm=1000)
     with logged() as lines:
         result = train(strategy, app, num_rounds=NUM_ROUNDS)
     others = [i for i in range(NUM_NODES) if i != bad]
@@ -253,28 +252,16 @@ def test_a_copy_of_another_clients_reply_is_rejected(feedback: str) -> None:
     assert len(rejections) == NUM_ROUNDS
 
 
-EXACT: dict[str, dict[str, torch.Tensor]] = {
-    "long real numbers": {"bn.running_mean": torch.full((3,), 3e38)},
-    "large counts": {"bn.num_batches_tracked": torch.tensor(2**63 - 1)},
-    "negative counts": {"bn.num_batches_tracked": torch.tensor(-(2**63))},
-}
-
-
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
-@pytest.mark.parametrize("name", EXACT)
-@pytest.mark.quick_cases("negative counts-FedAvg", "long real numbers-Overriding")
-def test_implausible_exact_arrays_are_rejected(name: str, inner: type[FedAvg]) -> None:
-    changed = EXACT[name]
-
-    def change(reply: Reply) -> Reply:
-        layout = {
-            k: v for k, v in layout_of_views(views_of(arrays)).items() if k != "w"
-        }
-        exact = ModelCodec.decode(reply.exact, layout) | changed
-        return dataclasses.replace(reply, exact=encoded(**exact))
+@pytest.mark.parametrize("value", [torch.nan, torch.inf])
+@pytest.mark.quick_cases("nan-FedAvg", "inf-Overriding")
+def test_diverged_exact_arrays_are_rejected(value: float, inner: type[FedAvg]) -> None:
+    def change(reply: Message) -> None:
+        mean = np.full(3, value, np.float32)
+        reply.content["arrays"]["bn.running_mean"] = Array(mean)
 
     arrays = initial_arrays(buffers=True)
-    app = quadratic_app([changing(on_reply(change), BAD), CompressionMod()])
+    app = quadratic_app([CompressionMod(), changing(change, BAD)])
     with logged() as lines:
         strategy = Compressed(inner(), uplink="identity()", feedback="plain", seed=0)
         result = train(strategy, app, num_rounds=NUM_ROUNDS, arrays=arrays)

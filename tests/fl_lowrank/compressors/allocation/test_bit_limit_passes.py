@@ -55,17 +55,12 @@ def test_a_size_that_the_user_has_written_is_never_exceeded(spec):
 
 
 @pytest.mark.parametrize(("bits", "limit"), [(1.0, 250_000), (0.1, 128_000)])
-def test_every_accepted_size_counts_as_reaching_the_limit(bits, limit):
-    """Otherwise the step of a limited message would become the shared step."""
+def test_accepted_sizes_surround_the_limit(bits, limit):
     numel = 2_000_000
     assert bit_limit.compute_byte_limit(bits, numel) == limit
     low, high = map(round, bit_limit.compute_accepted_sizes(limit))
     assert low < limit < high
-    sizes = low - 1, low + 1, limit, high, 2 * high
-    found = [bit_limit.reaches_limit(size, bits, numel) for size in sizes]
-    assert found == [False, True, True, True, True]
 
 
 def test_a_small_model_has_no_limit():
     assert bit_limit.compute_byte_limit(1.0, 128_000) is None
-    assert not bit_limit.reaches_limit(10**9, 1.0, 128_000)

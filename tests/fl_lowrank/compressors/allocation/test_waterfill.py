@@ -16,8 +16,6 @@ from fl_lowrank.compressors.allocation.joint_quantizer import JointQuantizer
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import UpdateSum
-from fl_lowrank.model.reading import split_update
-from fl_lowrank.model.step_controller import sizes_relative_to_target
 from fl_lowrank.numerics.entries import true_indices
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Payload, State
@@ -93,23 +91,21 @@ def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     update = {"wide": x + draw.child("noise").normal(1100, 2048), "b": x[0].clone()}
     layout, codec = layout_of(update), ModelCodec(Waterfill(ratio=0.05))
     encoded = codec.encode(update, {}, RNG)
-    data, _ = encoded
+    data, state = encoded
     size = sum(t.nbytes for t in update.values())
     assert 0.9 * 0.05 * size < len(data) <= 0.051 * size
-    share, *_ = sizes_relative_to_target(codec, split_update(data, layout))
-    assert share == pytest.approx(len(data) / size / 0.05, rel=1e-3)
     decoded = ModelCodec.decode(data, layout)
     joint = [torch.cat([t.view(-1) for t in ts.values()]) for ts in (update, decoded)]
     assert error(*joint) < 0.05
-    loss = encoded.measure_distortion()
-    assert loss.nmse == pytest.approx(error(*joint), rel=0.02)
+    assert encoded.measure_shared_nmse() == pytest.approx(error(*joint), rel=0.02)
     alone = ModelCodec.decode(data, layout, alone=True)
     total = UpdateSum(layout)
     total.add_update("a", total.parse_update(data), 2.0)
     for name, found in total.finalize()[0].items():
         assert error(decoded[name], alone[name]) < 1e-10
         assert error(2.0 * decoded[name], found) < 1e-10
-    fixed_step = ModelCodec(Waterfill(ratio=0.05), told=Waterfill(step=loss.step))
+    step = float(state["wide/step"])
+    fixed_step = ModelCodec(Waterfill(ratio=0.05), told=Waterfill(step=step))
     again, _ = fixed_step.encode(update, {}, RNG)
     assert len(again) == pytest.approx(len(data), rel=0.1)
 

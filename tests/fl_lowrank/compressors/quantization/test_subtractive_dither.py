@@ -126,7 +126,7 @@ def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -
     x = fll.rng.stream(43).normal(d)
     payload = encode(Dither(nmse=nmse), x)
     bound = 0.5 * math.log2(1 / nmse)
-    size = len(fll.pack(payload, packed=False))
+    size = len(fll.pack(payload))
     assert bound <= 8 * size / d <= most * bound
 
 

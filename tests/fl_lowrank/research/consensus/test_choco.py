@@ -111,7 +111,7 @@ def test_lossless_choco_equals_plain_mixing() -> None:
     choco = Choco(CYCLE, ModelCodec("identity()"), LAYOUT, 1.0)
     x = y = initial_models(4)
     state = choco.init(torch.zeros_like(x))
-    update = {name: torch.ones(t.shape) for name, t in LAYOUT.items()}
+    update = {name: rng.stream(1).normal(*t.shape) for name, t in LAYOUT.items()}
     message, _ = choco.codec.encode(update, {}, rng.stream(0))
     for k in range(5):
         sent = x

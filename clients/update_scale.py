@@ -1,13 +1,13 @@
 """Finds the factor that keeps an array's decoded update within the client's own.
 
-An app may clip its update, as a whole or array by array, and differential privacy
-relies on that bound. The residual or the compressor can lengthen the update, so the
-server multiplies what it decodes by this factor; see `Manifest.scales`.
+An app may clip its update in the L1 or L2 norm, as a whole or array by array, and
+differential privacy relies on that bound. The residual or the compressor can lengthen
+the update, so the server multiplies what it decodes by this factor; see
+`Manifest.scales`.
 """
 
 from __future__ import annotations
 
-import os
 from bisect import bisect_left
 from typing import Any
 
@@ -19,7 +19,6 @@ _LEVELS = 1000
 #: A norm may exceed its limit by this fraction, which rounding explains.
 _TOLERANCE = 1e-6
 _CHUNK = 1 << 16  # entries whose float64 copy fits the CPU cache
-_L1 = bool(os.environ.get("L1"))
 
 
 def sum_powers(x: NDArray[Any]) -> NDArray[np.float64]:
@@ -28,14 +27,12 @@ def sum_powers(x: NDArray[Any]) -> NDArray[np.float64]:
     with np.errstate(over="ignore"):
         for begin in range(0, flat.size, _CHUNK):
             part = np.abs(flat[begin : begin + _CHUNK], dtype=np.float64)
-            sums += part.sum() * _L1, np.einsum("i,i", part, part)
+            sums += part.sum(), np.einsum("i,i", part, part)
     return sums
 
 
 def find_scale(
-    limit: NDArray[np.float64],
-    decoded: NDArray[Any],
-    room: tuple[NDArray[Any], NDArray[Any]] | None = None,
+    limit: NDArray[np.float64], decoded: NDArray[Any], least: NDArray[Any] | None = None
 ) -> float:
     """Return the largest factor, up to 1, with which an update stays within a limit.
 
@@ -45,18 +42,18 @@ def find_scale(
         The largest allowed result of `sum_powers`.
     decoded : ndarray
         The update before it is multiplied.
-    room : tuple of ndarray, optional
-        The lowest and the highest change of each entry, if the server clamps the array
-        to a range that some entries are outside of. These move whatever the factor.
+    least : ndarray, optional
+        How far each entry moves whatever the factor, because the server clamps it.
     """
     allowed = (1.0 + _TOLERANCE) * limit
     whole = sum_powers(decoded)
 
     def is_too_long(level: int) -> bool:
         scale = level / _LEVELS
-        if room is None:
+        if least is None:
             return bool((whole * (scale, scale**2) > allowed).any())
-        return bool((sum_powers(np.clip(scale * decoded, *room)) > allowed).any())
+        moves = np.maximum(scale * abs(decoded), least)
+        return bool((sum_powers(moves) > allowed).any())
 
     if not is_too_long(_LEVELS):
         return 1.0

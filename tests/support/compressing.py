@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import torch
 from torch import Tensor
 
@@ -25,6 +27,15 @@ def send(
 def encode(compressor: Compressor, x: Tensor, key: int = 0) -> Payload:
     """Return the payload of a first message, with the random stream ``key``."""
     return compressor.encode(x, {}, fll.rng.stream(key))[0]
+
+
+def count_unpacked_bytes(payload: Payload) -> int:
+    """Return a payload's size with symbols coded one by one, as the theory assumes.
+
+    `pack` accepts a message that is up to 2% larger, if it decodes faster.
+    """
+    with patch("fl_lowrank.wire.payloads.encode_packed_symbols", return_value=None):
+        return len(fll.pack(payload))
 
 
 def error(x: Tensor, y: Tensor) -> float:

@@ -17,14 +17,14 @@ from torch import Tensor
 import fl_lowrank as fll
 from fl_lowrank import SparseDithering, SparseDitheringUnbiased
 from fl_lowrank.research import bounds
-from tests.support.compressing import signs
+from tests.support.compressing import count_unpacked_bytes, signs
 
 D = 100_000
 
 
 def bits(compressor: fll.Compressor, x: Tensor, key: int = 0) -> int:
     payload, _ = compressor.encode(x, {}, fll.rng.stream(30, key))
-    return 8 * len(fll.pack(payload))
+    return 8 * count_unpacked_bytes(payload)
 
 
 def typical_inputs() -> dict[str, Tensor]:

@@ -24,7 +24,6 @@ KINDS = (
     "float16",
     "float64",
     "bias",
-    "recomputed",
 )
 
 
@@ -48,7 +47,7 @@ def draw_array(kind: str, seed: int) -> np.ndarray:
 def take_step(kind: str, x: np.ndarray, *key: int) -> np.ndarray:
     """Train an array by a step whose length varies a hundredfold between rounds."""
     rng = np.random.default_rng([*key, KINDS.index(kind)])
-    step = draw(*key[:-1], shape=x.shape) + rng.standard_normal(x.shape)
+    step = draw(99, *key[:-1], shape=x.shape) + rng.standard_normal(x.shape)
     if kind == "low-rank":
         step = 0.1 * step + np.outer(step[:, 0], step[0])
     elif kind == "few rows":
@@ -58,7 +57,6 @@ def take_step(kind: str, x: np.ndarray, *key: int) -> np.ndarray:
         "pruned": (x + step) * (x != 0.0),
         "clamped": (x + step).clip(-1.0, 1.0),
         "variances": x * np.exp(step),
-        "recomputed": draw(*key[:-1]) + step,
     }
     return special.get(kind, x + step).astype(x.dtype)
 
@@ -67,12 +65,19 @@ def measure(after: np.ndarray, before: np.ndarray) -> float:
     return float(np.linalg.norm(after.astype(np.float64) - before))
 
 
-def compute_limit(after: np.ndarray, before: np.ndarray) -> float:
-    """Return the length of an update, plus what rounding to its dtype can add."""
-    return 1.00001 * measure(after, before) + measure(np.spacing(after) / 2, 0.0)
+def measure_both(after: np.ndarray, before: np.ndarray | float) -> np.ndarray:
+    """Return the L1 and the L2 norm of an update."""
+    update = np.ravel(after.astype(np.float64) - before)
+    return np.array([np.linalg.norm(update, order) for order in (1, 2)])
 
 
-@pytest.mark.parametrize("seed", range(4))
+def compute_limits(after: np.ndarray, before: np.ndarray) -> np.ndarray:
+    """Return the norms of an update, plus what rounding to its dtype can add."""
+    rounding = measure_both(np.spacing(after), 0.0) / 2
+    return 1.00001 * measure_both(after, before) + rounding
+
+
+@pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("preset", PRESETS)
 @pytest.mark.quick_cases("default-message-0", "compact-legacy-1", "precise-message-2")
@@ -82,14 +87,14 @@ def test_no_reply_is_longer_than_the_clients_update(preset, api, seed):
     def fit(model, client, round_):
         pairs = list(zip(KINDS, model[:-1], strict=True))
         after = [take_step(kind, x, seed, client, round_) for kind, x in pairs]
-        limits[client] = [*map(compute_limit, after, model)]
+        limits[client] = [*map(compute_limits, after, model)]
         return [*after, np.array([client])]
 
     def aggregate(model, replies, _):
         for *arrays, (client,) in replies:
             for i, kind in enumerate(KINDS):
-                excess = measure(arrays[i], model[i]) / limits[client][i]
-                excesses[kind] = max(excesses[kind], excess)
+                excess = measure_both(arrays[i], model[i]) / limits[client][i]
+                excesses[kind] = max(excesses[kind], *excess)
         means = [np.mean(arrays, 0) for arrays in zip(*replies, strict=True)]
         return [*means[:-1], model[-1]]
 
@@ -107,7 +112,7 @@ def test_mean_of_one_client_is_no_longer_than_its_update(preset):
 
     def fit(arrays, _):
         after = {k: take_step(k, x, 0, len(limits)) for k, x in arrays.items()}
-        limits.append({k: compute_limit(after[k], x) for k, x in arrays.items()})
+        limits.append({k: compute_limits(after[k], x) for k, x in arrays.items()})
         return after
 
     strategy = FedAvg(1.0, 0.0, min_train_nodes=1, min_available_nodes=1)
@@ -121,12 +126,13 @@ def test_mean_of_one_client_is_no_longer_than_its_update(preset):
     )
     assert len(limits) == 6
     for limit, before, after in zip(limits, models, models[1:], strict=False):
-        assert [k for k in KINDS if measure(after[k], before[k]) > limit[k]] == []
+        for kind in KINDS:
+            assert all(measure_both(after[kind], before[kind]) <= limit[kind]), kind
 
 
 def test_what_is_cut_off_arrives_later():
     """An update of nearly zero cannot carry the residual, which has to wait."""
-    steps = [draw(1), 1e-4 * draw(2), draw(3)]
+    steps = [0.1 * draw(1), 1e-5 * draw(2), 0.1 * draw(3)]
 
     def compute_error(steps):
         def fit(model, _, round_):

@@ -12,7 +12,14 @@ import fl_lowrank as fll
 from fl_lowrank import Contractive, Dither, DitherUnbiased, Unbiased
 from fl_lowrank.errors import InputError
 from fl_lowrank.rng import Rng
-from tests.support.compressing import encode, error, moments, send, signs
+from tests.support.compressing import (
+    count_unpacked_bytes,
+    encode,
+    error,
+    moments,
+    send,
+    signs,
+)
 
 
 def inputs(d: int) -> dict[str, Tensor]:
@@ -126,7 +133,7 @@ def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -
     x = fll.rng.stream(43).normal(d)
     payload = encode(Dither(nmse=nmse), x)
     bound = 0.5 * math.log2(1 / nmse)
-    size = len(fll.pack(payload))
+    size = count_unpacked_bytes(payload)
     assert bound <= 8 * size / d <= most * bound
 
 

@@ -166,14 +166,11 @@ def _check_whole_list(
         and all(len(old[name]) == len(new[name]) for name in resized)
         and all(np.less_equal(new[n], old[n]).all() for n in resized - own)
     )
-    if has_resized_layers and len(answer.names) <= len(record.names):
+    if not resized or (has_resized_layers and len(answer.names) <= len(record.names)):
         return
-    shapes = {old[name] for name in own | resized}
-    vacated = {old[name] for name in own & resized}
+    shapes = {old[name] for name in own}
     for name in sorted(pairs.keys() - own):
-        if new[name] in vacated or (
-            name in resized and (vacated or new[name] in shapes)
-        ):
+        if new[name] in shapes or (name in resized and own & resized):
             found = f"a list of other shapes, in which {name!r} may be a personal array"
             _refuse(found, _RETURN_ALL)
 

@@ -239,9 +239,10 @@ def test_residual_of_an_applied_update_survives_a_lost_update() -> None:
     assert torch.equal(default.load_from_context(client.context).tensors["w"], residual)
 
 
-def test_evaluation_is_not_compressed() -> None:
-    answer = Client().serve(purpose=EVALUATE)
-    assert answer.content["arrays"]["w"].numpy().tolist() == (BEFORE + STEP).tolist()
+def test_arrays_of_an_evaluation_are_exact() -> None:
+    reply = reply_in(Client().serve(purpose=EVALUATE, codec="*: topk(k=4)"))
+    found = ModelCodec.decode(reply.exact, LAYOUT)["w"]
+    assert found.tolist() == (BEFORE + STEP).tolist()
 
 
 def test_identical_updates_get_distinct_ids() -> None:

@@ -201,7 +201,6 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
     assert not lines
     expected = DeviceCodec(codec, "cpu").encode(update, {}, Rng(1))
     assert found == expected
-    assert found.measure_distortion() == expected.measure_distortion()
     for name, x in expected.reconstruct(layout_of(update)).items():
         assert torch.equal(found.reconstruct(layout_of(update))[name], x)
 

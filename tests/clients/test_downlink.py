@@ -46,7 +46,7 @@ def sealed(body: bytes) -> bytes:
 def test_the_update_is_relative_to_the_reconstructed_model() -> None:
     client = DownlinkClient()
     assert not client.start().has_error()
-    reply = reply_in(client.send(CHAIN.pack()))
+    reply = reply_in(client.send(CHAIN.pack(), codec="w: identity()"))
     given = apply_delta(SECOND, STEP, LAYOUT)["w"].numpy()
     assert client.given[0].tobytes() == BEFORE.tobytes()
     assert client.given[1].tobytes() == given.tobytes()

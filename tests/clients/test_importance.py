@@ -34,6 +34,7 @@ from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.model.codec import layout_of
 from fl_lowrank.plan.rules import Mode
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.incoming.matching import refusal_to_error
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import (
     acting_as_client,
@@ -46,9 +47,11 @@ from tests.support.small_runs import logged, partition_of, quadratic_app, train
 
 NODE, RUN, EXAMPLES, SCALE = 7, 1, 10, 0.5
 FACTOR = EXAMPLES / SCALE
+#: The signs alternate, also after a step, since runs of positive entries are corrected.
+SIGNS = np.resize(np.float32([1, -1]), 40)
 BEFORE = {
-    "w": np.linspace(-1, 1, 40, dtype=np.float32).reshape(8, 5),
-    "b": np.ones(6, np.float32),
+    "w": (SIGNS * np.linspace(2.5, 3, 40, dtype=np.float32)).reshape(8, 5),
+    "b": SIGNS[:6],
     "n.running_mean": np.zeros(3, np.float32),
 }
 STEP = {
@@ -60,7 +63,7 @@ LOSSY = layout_of({"w": torch.zeros(8, 5), "b": torch.zeros(6)})
 #: The optimal factor for each entry of the step; their mean is 1.
 BEST = torch.linspace(0.2, 1.8, 40).reshape(8, 5)
 AFTER_STEP = {k: torch.from_numpy(BEFORE[k] + STEP[k]) for k in BEFORE}
-MD = "w: md_weighted_greedy(k=10, refresh=3, steps=120); *: f16()"
+MD = "w: md_weighted_greedy(k=10, refresh=3, steps=120); b: f16()"
 Tensors = dict[str, Tensor]
 
 
@@ -128,7 +131,8 @@ class Client:
         set_metadata(message, message_id="m")
         function = None if self.function is None else self.gradient
         with acting_as_client(RUN, NODE):
-            return CompressionMod(gradient=function)(message, self.context, self.app)
+            reply = CompressionMod(gradient=function)(message, self.context, self.app)
+        return refusal_to_error(reply)
 
     @property
     def memory(self) -> ClientState:
@@ -208,7 +212,7 @@ def test_weights_are_refreshed_periodically_with_a_warm_start() -> None:
 
 def test_with_error_feedback_the_step_includes_the_residual() -> None:
     client = Client()
-    codec = "w: md_greedy(k=10, refresh=1, steps=2); *: f16()"
+    codec = "w: md_greedy(k=10, refresh=1, steps=2); b: f16()"
     reply = reply_in(client.serve(codec, "ef"))
     client.gradient_points.clear()
     reply = reply_in(client.serve(codec, "ef", applied=reply.update_id))
@@ -224,7 +228,7 @@ def test_with_error_feedback_the_step_includes_the_residual() -> None:
 def test_with_ef21_the_step_starts_from_the_shared_vector() -> None:
     """The shared vector and the difference to be compressed add up to the update."""
     client = Client()
-    codec = "w: md_greedy(k=10, refresh=1, steps=2); *: topk(k=2)"
+    codec = "w: md_greedy(k=10, refresh=1, steps=2); b: topk(k=2)"
     reply = reply_in(client.serve(codec, "ef21"))
     client.gradient_points.clear()
     client.serve(codec, "ef21", applied=reply.update_id)

@@ -32,7 +32,8 @@ from fl_lowrank.wire.requests import (
 )
 
 FID = bytes(range(16))
-BEFORE = np.linspace(0, 1, 64, dtype=np.float32)
+#: Its signs alternate, also after a step, since runs of positive entries are corrected.
+BEFORE = np.linspace(3, 4, 64, dtype=np.float32) * np.resize(np.float32([1, -1]), 64)
 STEP = np.linspace(1, 2, 64, dtype=np.float32)
 NODE, RUN = 7, 1
 

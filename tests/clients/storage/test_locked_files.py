@@ -13,6 +13,7 @@ from flwr.app import Context, Message
 
 from fl_lowrank.clients import CompressionMod, FileHome
 from fl_lowrank.feedback_state.client import ClientState
+from fl_lowrank.strategies.incoming.matching import refusal_to_error
 from tests.support.client_states import FULL, assert_same, is_pending
 from tests.support.mod_requests import (
     FID,
@@ -83,7 +84,7 @@ class Race:
         """Unblock a request's training, and return the reply."""
         self._may_end[name].set()
         self._threads[name].join(30)
-        return self.answers[name]
+        return refusal_to_error(self.answers[name])
 
 
 @pytest.fixture

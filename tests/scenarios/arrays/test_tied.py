@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -15,7 +16,6 @@ from flwr.serverapp.strategy import FedAvg, FedMedian
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable
 from fl_lowrank.strategies import Compressed
-from fl_lowrank.wire.requests import Request
 from tests.support.small_runs import (
     NUM_NODES,
     Arrays,
@@ -32,23 +32,20 @@ NUM_ROUNDS = 4
 Step = Callable[[Arrays, int], Arrays]
 
 
-class OlderClients(CompressionMod):
-    """Makes some clients act like older releases, which do not support tied arrays."""
+class Untied(CompressionMod):
+    """Makes some clients send each of their tied arrays."""
 
     def __init__(self, partitions: Sequence[int] = ()) -> None:
         super().__init__()
         self.partitions = partitions
 
-    def _serve(
-        self,
-        message: Message,
-        context: Context,
-        call_next: ClientAppCallable,
-        request: Request,
+    def __call__(
+        self, message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
-        if partition_of(context) in self.partitions:
-            request = replace(request, protocol_version=5)
-        return super()._serve(message, context, call_next, request)
+        if partition_of(context) not in self.partitions:
+            return super().__call__(message, context, call_next)
+        with patch("fl_lowrank.model.survey._MIN_TIED_ENTRIES", math.inf):
+            return super().__call__(message, context, call_next)
 
 
 def moved(x: np.ndarray, partition: int, name: str = "embed") -> np.ndarray:
@@ -76,10 +73,10 @@ def untying(every: int = 1) -> Step:
 
 
 def trained(
-    names: str, strategy: Compressed, step: Step = tied, older: Sequence[int] = ()
+    names: str, strategy: Compressed, step: Step = tied, untied: Sequence[int] = ()
 ) -> Arrays:
     start = record_of(**{n: np.zeros(SHAPE, np.float32) for n in names.split()})
-    app = app_of(step, [OlderClients(older)])
+    app = app_of(step, [Untied(untied)])
     result = train(strategy, app, arrays=start, num_rounds=NUM_ROUNDS)
     return {name: a.numpy() for name, a in result.arrays.items()}
 
@@ -112,14 +109,14 @@ def test_a_tied_array_costs_almost_no_bytes(settings: dict[str, Any]) -> None:
 def test_tied_arrays_train_as_if_both_were_sent(
     make: Callable[[], Step], feedback: str
 ) -> None:
-    """This also holds if clients untie the arrays later, or run an older release."""
+    """This also holds if clients untie the arrays later, or some send both."""
 
-    def found(*older: int) -> Arrays:
+    def found(*untied: int) -> Arrays:
         inner = FedAvg(fraction_evaluate=0.0)
         strategy = Compressed(inner, "*: topk(fraction=0.2)", feedback, seed=0)
-        return trained("embed head", strategy, make(), older)
+        return trained("embed head", strategy, make(), untied)
 
     expected = found(*range(NUM_NODES))
-    for older in ((), (1, 2)):
-        for name, x in found(*older).items():
+    for untied in ((), (1, 2)):
+        for name, x in found(*untied).items():
             np.testing.assert_allclose(x, expected[name], atol=1e-6)

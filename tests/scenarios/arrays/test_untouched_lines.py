@@ -5,7 +5,7 @@ import pytest
 import torch
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank import parse, protocol_versions
+from fl_lowrank import parse
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.feedback import named
 from fl_lowrank.strategies import Compressed
@@ -111,11 +111,12 @@ def test_the_trained_entries_arrive():
     ("uplink", "has_mask"),
     [("auto", False), ("topk(fraction=0.05)", False), ("sign()", True)],
 )
-def test_masks_are_small_and_not_sent_to_an_older_server(uplink, has_mask, monkeypatch):
+def test_masks_are_small(uplink, has_mask, monkeypatch):
     start = {"table": np.random.default_rng(0).standard_normal((300, 200), "f4")}
     size = run(uplink, start=start)[1].bytes_of(direction="up")
-    older = protocol_versions.KEPT_LINES - 1
-    monkeypatch.setattr(protocol_versions, "NEWEST_FORMATS", older)
-    old_size = run(uplink, start=start)[1].bytes_of(direction="up")
-    assert (size != old_size) == has_mask
-    assert size < 1.02 * old_size
+    monkeypatch.setattr(
+        "fl_lowrank.clients.update_encoding.select_lines", np.zeros_like
+    )
+    unmasked = run(uplink, start=start)[1].bytes_of(direction="up")
+    assert (size != unmasked) == has_mask
+    assert size < 1.02 * unmasked

@@ -134,15 +134,18 @@ def test_what_is_cut_off_arrives_later():
     """An update of nearly zero cannot carry the residual, which has to wait."""
     steps = [0.1 * draw(1), 1e-5 * draw(2), 0.1 * draw(3)]
 
-    def compute_error(steps):
-        def fit(model, _, round_):
-            return [model[0] + steps[round_ - 1]]
+    errors = []
 
-        app = ListApp([draw(0)], fit, num_rounds=len(steps), num_clients=2)
-        return app.run("message", {}).model[0] - draw(0) - sum(steps)
+    def fit(model, _, round_):
+        return [model[0] + steps[round_ - 1]]
 
-    first, second, third = (compute_error(steps[:n]) for n in (1, 2, 3))
-    assert measure(second, first) < 0.01 * measure(first, 0.0)
+    def aggregate(_, replies, round_):
+        errors.append(replies[0][0] - draw(0) - sum(steps[:round_]))
+        return replies[0]
+
+    ListApp([draw(0)], fit, aggregate, len(steps), 2).run("message", {})
+    first, second, third = errors
+    assert measure(second, first) < 2 * measure(steps[1], 0.0) < measure(first, 0.0)
     assert abs(np.vdot(third, first)) < 0.5 * np.vdot(first, first)
 
 

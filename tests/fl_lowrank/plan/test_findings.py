@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import numpy as np
+import pytest
 import torch
 
 from fl_lowrank.compat.plans import convert_findings
@@ -121,6 +122,31 @@ def test_layer_stays_recomputed_while_the_model_is_constant() -> None:
         recomputed, state = find_recomputed_arrays(sent, {"head": head}, state)
         found.append(recomputed)
     assert found[5:] == [{"head"}] * 55
+
+
+@pytest.mark.parametrize("size", [1e3, 1e20, np.nan])
+@pytest.mark.parametrize("steps", [(1,), (3,), (3, 4, 5)])
+def test_weights_that_start_again_after_a_diverged_model_are_recomputed_only_then(
+    size: float, steps: tuple[int, ...]
+) -> None:
+    start, state = noise(0, (30, 20)), {}
+    w = start
+    for step in range(10):
+        sent = size * noise(step + 50, w.shape) if step in steps else w
+        w = (start if step in steps else w) + noise(step + 1, w.shape, 0.01)
+        recomputed, state = find_recomputed_arrays({"w": sent}, {"w": w}, state)
+        assert bool(recomputed) == (step in steps and np.isfinite(size))
+
+
+def test_a_layer_that_is_trained_again_is_released_despite_noise() -> None:
+    head = noise(100, (30, 20))
+
+    def train(step: int, sent: Model) -> Model:
+        start = head if step < 2 else sent["head"]
+        return {"head": start + noise(step, head.shape, 0.1)}
+
+    found = recomputed_per_round(train, {"head": 0 * head}, 12)
+    assert (found[1], found[-1]) == ({"head"}, set())
 
 
 def test_infinite_and_empty_arrays_are_not_recomputed() -> None:

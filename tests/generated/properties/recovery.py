@@ -45,8 +45,8 @@ def check_recovery(app: App) -> Iterator[str]:
         found, expected = (
             compute_distance(goal, _get_last_model(run)) for run in (record, plain)
         )
-    # A server optimizer may remember a huge update, or NaN, for the rest of the run.
-    if expected <= limit:
+    # A server optimizer or a shared vector may remember a huge update for long.
+    if expected <= limit and not app.is_stateful:
         where = f"{found:.3g} instead of {expected:.3g}"
         require(found <= expected + limit, "the model does not recover", where)
         yield "model"

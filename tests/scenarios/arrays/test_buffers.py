@@ -67,9 +67,7 @@ def run(strategy: Compressed, num_rounds: int = 1) -> Result:
 
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 @pytest.mark.parametrize("uplink", ["identity()", COARSE, "powersgd(rank=1)"])
-def test_only_changed_integers_get_another_dtype(
-    uplink: str, feedback: str
-) -> None:
+def test_only_changed_integers_get_another_dtype(uplink: str, feedback: str) -> None:
     result = run(Compressed(FedAvg(), uplink, feedback, seed=0), num_rounds=3)
     assert list(result.arrays) == list(INITIAL)
     for name, array in result.arrays.items():

@@ -35,7 +35,16 @@ class Outcome:
     rounds: list = field(default_factory=list)
 
 
-def run(front_end, initial, train, settings, *, strategy="FedAvg", num_rounds=3, memory="auto"):
+def run(
+    front_end,
+    initial,
+    train,
+    settings,
+    *,
+    strategy="FedAvg",
+    num_rounds=3,
+    memory="auto",
+):
     """Run ``train(model, site, round)``; with ``settings=None``, on plain Flower."""
     outcome, is_plain = Outcome(), settings is None
 
@@ -73,7 +82,9 @@ def run(front_end, initial, train, settings, *, strategy="FedAvg", num_rounds=3,
         sites = [Site(i).to_client() for i in range(NUM_SITES)]
         if not is_plain:
             wrapper = Compressed(wrapper, **settings)
-            sites = [CompressedClient(c, name=i, memory=memory) for i, c in enumerate(sites)]
+            sites = [
+                CompressedClient(c, name=i, memory=memory) for i, c in enumerate(sites)
+            ]
         proxies = legacy_runs.proxies_of(sites)
         outcome.final, _ = legacy_runs.train(wrapper, proxies, num_rounds)
     else:
@@ -248,7 +259,14 @@ def test_a_run_whose_dtypes_have_widened_resumes_twice(
     whole = run(front_end, initial, train, {"seed": 0}, num_rounds=4)
     settings = {"checkpoint": tmp_path / "run", "seed": 0}
     for num_rounds in 2, 3, 4:
-        resumed = run(front_end, initial, train, settings, num_rounds=num_rounds, memory=str(tmp_path))
+        resumed = run(
+            front_end,
+            initial,
+            train,
+            settings,
+            num_rounds=num_rounds,
+            memory=str(tmp_path),
+        )
         settings["resume"] = settings["checkpoint"]
         initial = resumed.final if passes_last_model else initial
     check_last_arrays(whole, resumed)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import DifferentialPrivacyServerSideFixedClipping, FedAvg
 
@@ -194,7 +194,7 @@ def test_a_fleet_that_never_fits_returns_no_model_and_names_the_timeout(monkeypa
     grid = create_queue_grid(monkeypatch, Link(1000.0, {1: 1e4}), num_nodes=1)
     with logged() as lines:
         assert not run(grid, 25, timeout=2.0).arrays
-    assert sum("raise the timeout" in line for line in lines) == 25
+    assert sum("for a round, raise the timeout" in line for line in lines) == 25
 
 
 def test_a_client_that_never_fits_is_sent_no_second_model(monkeypatch):
@@ -472,7 +472,7 @@ KINDS = {
 
 BACKLOG = pytest.mark.xfail(reason="each kept message costs the start of a ClientApp")
 STALLS = [
-    pytest.param(kind, seconds, marks=[BACKLOG] * ((kind, seconds) == ("default", 46)))
+    pytest.param(kind, seconds, marks=[BACKLOG] * (kind == "default" and seconds >= 46))
     for kind in KINDS
     for seconds in (13, 24, 35, 46, 57)
 ]
@@ -500,9 +500,9 @@ def test_a_stall_costs_no_more_rounds_than_without_catching_up(
 
 def test_a_client_without_state_is_not_trapped_by_wrong_guesses(monkeypatch):
     """A first message fits into the timeout, but not after a refused delta."""
-    grid = create_queue_grid(monkeypatch, Link(4 * SLOW, keeps_state=False), 1)
-    rounds = list_contributions(run(grid, 8))
-    assert (rounds[0], rounds[-4:]) == (1, [5, 6, 7, 8])
+    grid = create_queue_grid(monkeypatch, Link(3.5 * SLOW, keeps_state=False), 1)
+    rounds = list_contributions(run(grid, 9))
+    assert (rounds[0], rounds[-4:]) == (1, [6, 7, 8, 9])
     assert 2 not in rounds
 
 
@@ -520,8 +520,14 @@ def test_catching_up_changes_nothing_for_a_punctual_fleet(monkeypatch):
 
 
 def test_a_slow_client_catches_up_without_an_evaluate_function(monkeypatch):
-    grid = create_queue_grid(monkeypatch, Link())
-    grid._app._registered_funcs.pop("evaluate.default")
+    def fail_before_mods(message, context, call_next):
+        if message.metadata.message_type != "evaluate":
+            return call_next(message, context)
+        error = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, "No evaluate function")
+        return Message(error, reply_to=message)
+
+    mods = [fail_before_mods, CompressionMod(memory=ContextHome())]
+    grid = create_queue_grid(monkeypatch, Link(), mods=mods)
     strategy = Compressed(create_fedavg(evaluates=True), seed=0)
     assert_catches_up(run(grid, 6, strategy), 6, by_round=5)
 

@@ -26,14 +26,19 @@ SHAPE = 20, 20
 CODEC = "*: topk(k=30)"
 
 
-def trace_stages(failing_rounds, *lengths, path=None):
-    """Return each round's stage as a digit; the run resumes after each length."""
+def trace_stages(failing_rounds, *lengths, path=None, is_harmed=False):
+    """Return each round's stage as a digit; the run resumes after each length.
+
+    If the model is harmed, a probe succeeds even in the failing rounds.
+    """
     stages = []
 
     def step(arrays, partition):
+        recovery = run_state_of(strategy).recovery
         if partition == 0:
-            stages.append(run_state_of(strategy).recovery.fallback)
-        if next(calls) // 2 + 1 in failing_rounds:
+            stages.append(recovery.fallback)
+        passes = is_harmed and recovery.probed == f"partition-{partition}"
+        if next(calls) // 2 + 1 in failing_rounds and not passes:
             raise MemoryError("the device is full")
         return {"w": arrays["w"] + noise(len(stages), SHAPE)}
 
@@ -52,19 +57,30 @@ def trace_stages(failing_rounds, *lengths, path=None):
     ("failing_rounds", "expected"),
     [
         pytest.param({4, 6, 9}, "00001011011110", id="doubles"),
-        pytest.param({4, 6, 7}, "0000101220000", id="both stages share a pause"),
-        pytest.param({4, 6, 7, 8, 11}, "0000101220010", id="an outage resets it"),
+        pytest.param({4, 6, 7, 8, 11}, "0000101110010", id="an outage resets it"),
         pytest.param({4, 15}, "000010000000000110", id="nine good rounds"),
         pytest.param({4, 16}, "000010000000000010", id="ten good rounds"),
-        pytest.param({2}, "00111111", id="never worked"),
-        pytest.param({4, 5}, "0000120000", id="a try before the last rounds"),
-        pytest.param({4, 5}, "000012222", id="no try in the last three rounds"),
+        pytest.param({2}, "001111100", id="one try if it has never worked"),
+        pytest.param({2, 8}, "00111110111111111111", id="and no other"),
         pytest.param({4}, "000010", id="unless no rollback has helped"),
     ],
 )
-@pytest.mark.quick_cases("an outage resets it", "no try in the last three rounds")
+@pytest.mark.quick_cases("an outage resets it")
 def test_the_length_of_a_pause(failing_rounds, expected):
     assert trace_stages(failing_rounds, len(expected)) == expected
+
+
+@pytest.mark.parametrize(
+    ("failing_rounds", "expected"),
+    [
+        pytest.param({4, 6, 7, 8, 9}, "00001011122000000", id="shares a pause"),
+        pytest.param({4, 5, 6, 7}, "00001112000000", id="a try before the end"),
+        pytest.param({4, 5, 6, 7}, "0000111222222", id="no try in the last rounds"),
+    ],
+)
+@pytest.mark.quick_cases("no try in the last rounds")
+def test_the_length_of_a_pause_after_a_rollback(failing_rounds, expected):
+    assert trace_stages(failing_rounds, len(expected), is_harmed=True) == expected
 
 
 @pytest.mark.ci
@@ -88,13 +104,13 @@ def is_orthogonal(q):
 
 @pytest.mark.ci
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
-@pytest.mark.parametrize("num_rounds", [1, 2, 3, *range(6, 41)])
+@pytest.mark.parametrize("num_rounds", [1, 2, 3, *range(8, 41)])
 def test_an_app_that_tolerates_no_error_ends_with_a_valid_model(
     num_rounds, downlink, caplog
 ):
     """Compression works for the tiny steps of three rounds, and harms the fourth.
 
-    The server cannot know that before round 5, and rolls back in round 6.
+    The server cannot know that before round 5, and rolls back in round 8.
     """
     caplog.set_level(logging.ERROR)
     calls = count()

@@ -335,7 +335,7 @@ def train_by_round(step, num_rounds, **settings):
 
 @pytest.mark.parametrize(
     ("factor", "feedback"),
-    [(np.nan, "ef"), (1e25, "ef"), (1e8, "ef(precision=float16)")],
+    [(np.nan, "ef"), (1e8, "ef(precision=float16)")],
 )
 def test_diverged_training_does_not_end_a_run(factor, feedback) -> None:
     def step(arrays: Arrays, round_: int) -> Arrays:

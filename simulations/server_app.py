@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Result
 
 from fl_lowrank.flower.internals import is_deployed
 from fl_lowrank.strategies import overrides
-from fl_lowrank.strategies.nodes.waiting import unwrap_grid
+from fl_lowrank.strategies.nodes.grid_traits import unwrap_grid
 from fl_lowrank.tools.testing import TimedGrid
 
 from . import require_packages

@@ -26,9 +26,9 @@ from fl_lowrank.flower.compatibility import LAST_TESTED, is_older_than
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.incoming import matching
+from fl_lowrank.strategies.nodes.grid_traits import needs_liveness_polling
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from fl_lowrank.strategies.nodes.server_errors import retry_on_server_errors
-from fl_lowrank.strategies.nodes.waiting import needs_liveness_polling
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
 from tests.support.missing_names import expect_one_warning, renamed_in_source

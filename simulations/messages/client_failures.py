@@ -17,7 +17,7 @@ from flwr.app import Context, Message
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.flower.internals import ClientAppCallable, ErrorCode
 from fl_lowrank.strategies.incoming.matching import refusal_to_error
-from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
+from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 
 from ..common.devices import OUT_OF_MEMORY, is_out_of_memory
 from ..errors import SimulationError, strip_colours

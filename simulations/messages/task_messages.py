@@ -10,8 +10,8 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.flower.internals import ClientAppCallable, is_deployed, log
+from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
-from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 
 from ..config import Settings
 from ..data import load_unconverted

@@ -53,7 +53,7 @@ from ..aggregation.patience import Patience
 from ..checkpoint.decentralised import resume_relay, save_relay
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
-from ..nodes.waiting import unwrap_grid
+from ..nodes.grid_traits import unwrap_grid
 from ..running.connection import wrap_grid
 from ..running.loop import EvaluateFn, RunArguments, ShouldStop
 from .client_metrics import average_metrics, scalar_metrics

@@ -10,7 +10,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.flower.chunks import cut_into_chunks
 from fl_lowrank.flower.internals import is_deployed
 
-from .waiting import ForwardingGrid
+from .forwarding import ForwardingGrid
 
 
 def with_small_chunks(grid: Grid) -> Grid:

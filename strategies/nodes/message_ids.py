@@ -15,7 +15,8 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import set_metadata
 
-from .waiting import ForwardingGrid, can_poll, read_message_ids
+from .forwarding import ForwardingGrid, read_message_ids
+from .grid_traits import can_poll
 
 
 def with_message_ids(grid: Grid) -> Grid:

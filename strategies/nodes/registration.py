@@ -22,10 +22,11 @@ from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire.requests import REQUEST_KEY
 
 from ..incoming.matching import is_unanswered, match_by_request_id
+from .grid_traits import can_poll, can_pull, needs_liveness_polling
 from .node_record import NodeState, Registration, parse_registration
 from .registry import RETRY_SECONDS, ClientRegistry
 from .simulated import nodes_by_partition, select_representatives
-from .waiting import can_poll, can_pull, needs_liveness_polling, send_and_receive
+from .waiting import send_and_receive
 
 _RETRY_TIMEOUT = 30.0  # timeout of a repeated request, while registered nodes wait
 _IDLE_WAIT_SECONDS = 5.0  # wait for idle nodes before an asynchronous loop

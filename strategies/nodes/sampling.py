@@ -16,8 +16,8 @@ from fl_lowrank.flower.internals import log
 from fl_lowrank.rng import Rng
 
 from .. import overrides
+from .forwarding import ForwardingGrid
 from .registration import Registrar
-from .waiting import ForwardingGrid
 
 _STILL_WAITING = (
     "%s. The run keeps waiting, as with plain Flower; to end it instead, pass another "

@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from fl_lowrank.defaults import DEFAULT_TIMEOUT
 from fl_lowrank.flower.internals import log, retry_invoker
 
-from .waiting import unwrap_grid
+from .grid_traits import unwrap_grid
 
 _PAUSE_SECONDS = 1.0
 _WARNING = (

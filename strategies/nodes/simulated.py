@@ -14,7 +14,7 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import simulated_node_ids
 
-from .waiting import unwrap_grid
+from .grid_traits import unwrap_grid
 
 #: In simulations of up to this size, every node registers.
 MAX_ASKED_NODES = 100

@@ -9,7 +9,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..incoming.withheld import WithheldReplies, answer_withheld
-from .waiting import ForwardingGrid, read_message_ids
+from .forwarding import ForwardingGrid, read_message_ids
 
 
 class WithholdingGrid(ForwardingGrid):

@@ -31,17 +31,15 @@ from ..checkpoint.progress import TrainingProgress
 from ..grid import CompressedGrid
 from ..incoming.withheld import is_withheld_id
 from ..ledger import Purpose
+from ..nodes.forwarding import ForwardingGrid
+from ..nodes.grid_traits import needs_liveness_polling, read_clock
+from ..nodes.liveness import LivenessMonitor, unavailable_reply
 from ..nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
 from ..nodes.waiting import (
     POLL_SECONDS,
-    ForwardingGrid,
-    LivenessMonitor,
     await_delivery,
     find_first_expiry,
-    needs_liveness_polling,
     poll_replies,
-    read_clock,
-    unavailable_reply,
 )
 from .connection import wrap_grid
 from .loop import RunArguments

@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import purpose_of
 from ..messaging.outbox import Outbox
-from ..nodes.waiting import ForwardingGrid
+from ..nodes.forwarding import ForwardingGrid
 
 
 class ClientSelectionGrid(ForwardingGrid):

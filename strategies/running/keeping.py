@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ..nodes.waiting import ForwardingGrid
+from ..nodes.forwarding import ForwardingGrid
 from .run import Run
 
 

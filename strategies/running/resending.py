@@ -14,7 +14,8 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..incoming.matching import renew_message, restore_first_ids
-from ..nodes.waiting import ForwardingGrid, read_clock, read_message_ids
+from ..nodes.forwarding import ForwardingGrid, read_message_ids
+from ..nodes.grid_traits import read_clock
 from .messages import rebuild_refused
 from .run import Run
 

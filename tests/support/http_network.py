@@ -15,7 +15,7 @@ import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, NodeInfo, Run
-from fl_lowrank.strategies.nodes import registration, registry, waiting
+from fl_lowrank.strategies.nodes import liveness, registration, registry, waiting
 from fl_lowrank.strategies.running import asynchronous
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
@@ -65,6 +65,7 @@ class Network:
             time=lambda: self.now, monotonic=lambda: self.now, sleep=self._sleep
         )
         monkeypatch.setattr(waiting, "time", clock)
+        monkeypatch.setattr(liveness, "time", clock)
         # Flower stamps messages without ``now``.
         of_messages = SimpleNamespace(**vars(clock) | {"time": time.time})
         monkeypatch.setattr(registry, "time", of_messages)

@@ -18,7 +18,7 @@ from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.messaging import late_clients
 from fl_lowrank.strategies.nodes import waiting
-from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
+from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 from tests.support.holders import hold
 from tests.support.queue_grid import (
     INITIAL,

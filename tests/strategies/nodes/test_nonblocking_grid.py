@@ -23,12 +23,10 @@ from fl_lowrank.flower.internals import (
     message_to_proto,
 )
 from fl_lowrank.strategies.nodes import nonblocking_grid as module
+from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
+from fl_lowrank.strategies.nodes.liveness import LivenessMonitor
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
-from fl_lowrank.strategies.nodes.waiting import (
-    ForwardingGrid,
-    LivenessMonitor,
-    poll_replies,
-)
+from fl_lowrank.strategies.nodes.waiting import poll_replies
 from fl_lowrank.tools.testing.transport import become_server, set_metadata
 from tests.support.clock import NEARLY_STOPPED, Clock
 from tests.support.missing_names import expect_one_warning, renamed_in_source

@@ -10,8 +10,8 @@ import pytest
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE
 from fl_lowrank.strategies.nodes import server_errors
+from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 from fl_lowrank.strategies.nodes.server_errors import retry_on_server_errors
-from fl_lowrank.strategies.nodes.waiting import ForwardingGrid
 from tests.support.small_runs import logged
 
 

@@ -18,9 +18,9 @@ from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import ErrorCode, Run
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.nodes import registration, registry, sampling, waiting
+from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 from fl_lowrank.strategies.nodes.lost_replies import LostReplyDetector
 from fl_lowrank.strategies.nodes.waiting import (
-    ForwardingGrid,
     ReplyCollector,
     await_delivery,
     poll_replies,

@@ -1,0 +1,80 @@
+"""The base class of the grid wrappers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from flwr.app import Message, RecordDict
+
+from .grid_traits import GridWrapper
+from .waiting import send_and_receive
+
+if TYPE_CHECKING:
+    from fl_lowrank.flower.internals import NodeInfo, Run
+
+
+class ForwardingGrid(GridWrapper):
+    """Forwards all calls to a grid, but does not wait for disconnected nodes.
+
+    This is the base class of the grid wrappers, which override single methods.
+    `wrap_grid` stacks those that last for a whole run. While the inner strategy
+    configures a round, `OrderedGrid` and `ClientSelectionGrid` come before them, to
+    list the registered nodes, and to compress the messages that this strategy sends
+    itself. If the app or its strategy has its own loop, `CompressedGrid` does that.
+    """
+
+    def get_node_ids(self) -> Iterable[int]:
+        """Return the IDs of the connected nodes."""
+        return self._grid.get_node_ids()
+
+    def set_run(self, run: Run) -> None:
+        """Set the run of the wrapped grid."""
+        self._grid.set_run(run)
+
+    @property
+    def run(self) -> Run:
+        """The run of the wrapped grid."""
+        return self._grid.run
+
+    def create_message(
+        self,
+        content: RecordDict,
+        message_type: str,
+        dst_node_id: int,
+        group_id: str,
+        ttl: float | None = None,
+    ) -> Message:
+        """Create a message with the wrapped grid."""
+        return self._grid.create_message(
+            content, message_type, dst_node_id, group_id, ttl
+        )
+
+    def get_nodes(self) -> Iterable[NodeInfo]:
+        """Return information on the connected nodes."""
+        return self._grid.get_nodes()
+
+    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+        """Send messages and return their IDs."""
+        return self._grid.push_messages(messages)
+
+    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
+        """Return the replies that have arrived; arguments vary by Flower version."""
+        return self._grid.pull_messages(*args, **kwargs)
+
+    def send_and_receive(
+        self, messages: Iterable[Message], *, timeout: float | None = None
+    ) -> Iterable[Message]:
+        """Send messages and wait for replies, but not for disconnected nodes."""
+        return send_and_receive(self._grid, messages, timeout=timeout)
+
+
+def read_message_ids(
+    message_ids: Iterable[str] | None, others: Mapping[str, Any]
+) -> list[str] | None:
+    """Return the argument of ``pull_messages``; None stands for all messages.
+
+    From Flower 1.43 on the argument has another name, and is optional.
+    """
+    given = next(iter(others.values()), message_ids)
+    return None if given is None else list(given)

@@ -34,18 +34,19 @@ def wrap_with(**settings):
 
 
 @pytest.mark.parametrize("name", ["DPFedAvgFixed", "DPFedAvgAdaptive"])
-def test_the_defaults_are_those_for_client_side_clipping(name):
+def test_the_defaults_are_those_of_other_strategies(name):
     strategy = Compressed(getattr(flower, name)(flower.FedAvg(), 100, 1.0))
-    assert str(strategy.feedback) == "plain"
-    assert str(strategy.uplink.codec) == "*: topk(fraction=0.3)"
+    usual = Compressed(flower.FedAvg())
+    assert str(strategy.feedback) == str(usual.feedback)
+    assert str(strategy.uplink.codec) == str(usual.uplink.codec)
 
 
 @pytest.mark.parametrize(
-    ("settings", "lengthens"),
-    [pytest.param({}, False, id="defaults"), ({"feedback": "ef"}, True)],
+    "settings",
+    [pytest.param({}, id="defaults"), {"uplink": "randk(fraction=0.5)"}],
 )
 @pytest.mark.quick_cases("defaults")
-def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
+def test_no_uplink_lengthens_an_update(settings):
     """The one client repeats an update of norm 1, so that a residual builds up."""
     weights, _ = create_model()
     update = draw_update(weights.shape, client=0, round_=0)
@@ -60,7 +61,7 @@ def test_the_defaults_cannot_lengthen_an_update(settings, lengthens):
     models, means = ours.inner.models, ours.inner.means
     norms = [np.linalg.norm(means[i + 1][0] - models[i][0]) for i in range(4)]
     assert min(norms) > 0.5
-    assert (max(norms) > 1.0 + 1e-5) == lengthens
+    assert max(norms) <= 1.0 + 1e-5
 
 
 def test_no_window_follows_the_secure_sum(caplog):
@@ -74,10 +75,10 @@ def test_no_window_follows_the_secure_sum(caplog):
     ("settings", "words"),
     [
         ({}, None),
-        ({"feedback": "ef"}, 'feedback="ef'),
+        ({"feedback": "ef"}, None),
         ({"feedback": "ef21"}, 'feedback="ef21'),
         pytest.param({"feedback": "efdiana"}, 'feedback="efdiana', id="efdiana"),
-        ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, "waterfill"),
+        ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, None),
     ],
 )
 @pytest.mark.quick_cases("efdiana")
@@ -90,7 +91,7 @@ def test_an_unsafe_setting_runs_with_one_warning(settings, words, caplog):
     assert [words in text for text in warnings] == ([True] if words else [])
 
 
-def test_a_checkpoint_with_the_former_default_resumes_with_a_warning(tmp_path, caplog):
+def test_a_checkpoint_with_a_written_uplink_resumes(tmp_path, caplog):
     path = tmp_path / "run"
     former = wrap_with(feedback="ef", uplink="waterfill(nmse=0.1)", checkpoint=path)
     federate(num_rounds=1, wrap=former, **UNMASKED)
@@ -99,4 +100,4 @@ def test_a_checkpoint_with_the_former_default_resumes_with_a_warning(tmp_path, c
     ours = federate(num_rounds=2, wrap=wrap_with(resume=path), **UNMASKED)
     assert list(ours.inner.means) == [1, 2]
     assert "rounds 1 to 1 are skipped" in caplog.text
-    assert 'client-side clipping, but feedback="ef' in caplog.text
+    assert "client-side clipping" not in caplog.text

@@ -88,9 +88,9 @@ def describe_outcome(front_end, kind, settings, caplog):
         ("mean", {}, "ef"),
         ("mean", {"preset": "compact", "replays": "on", "max_norm": "5"}, "ef"),
         ("momentum", {}, "ef"),
-        ("clipping", {}, "plain"),
-        ("clipping", {"feedback": "ef"}, "relies on client-side clipping"),
-        ("clipping", {"uplink": "randk(fraction=0.1)"}, "can increase the norm"),
+        ("clipping", {}, "ef"),
+        ("clipping", {"feedback": "ef21"}, "relies on client-side clipping"),
+        ("clipping", {"uplink": "randk(fraction=0.1)"}, "ef"),
         ("mean", {"preset": "tiny"}, "found 'tiny'"),
         ("mean", {"uplink": None, "downlink": True}, "needs an uplink"),
     ],
@@ -103,7 +103,7 @@ def test_all_front_ends_resolve_refuse_and_log_alike(kind, settings, expected, c
     else:
         _, feedback, lines = first
         assert feedback.partition("(")[0] == expected
-        assert len(lines) == (1 if kind == "clipping" else 0)
+        assert not lines
 
 
 @pytest.mark.parametrize("preset", defaults.PRESETS.values())

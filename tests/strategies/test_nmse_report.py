@@ -120,12 +120,12 @@ def test_a_dp_wrapper_gets_no_report(wrapper):
     assert not any(request.asks_nmse for request in requests)
 
 
-def test_detected_clipping_ends_the_reports():
+def test_detected_clipping_hides_the_reports_but_changes_no_request():
     directions = [noise(seed, SHAPE) for seed in range(4, 8)]
     updates = [{"a": x / np.linalg.norm(x), "b": 0.0} for x in directions]
     errors, _, requests = run(TOPK, updates)
     assert errors == [None] * 3
-    assert sum(request.asks_nmse for request in requests) == len(updates)  # round 1
+    assert all(request.asks_nmse for request in requests)
 
 
 @pytest.mark.parametrize(

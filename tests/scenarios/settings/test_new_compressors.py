@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.app import distance, train_uncompressed
-from tests.releases.peers import Peer, train
+from tests.releases.app import distance, train, train_uncompressed
 
 pytestmark = pytest.mark.ci
 
@@ -27,6 +26,6 @@ def test_training_is_as_accurate_as_with_a_similar_compressor(
     expected, errors = train_uncompressed(10), []
     for i, compressor in enumerate((spec, SPECS[spec])):
         settings = {"uplink": "identity()", "downlink": None, link: compressor}
-        run = train(Peer(), Peer(), "message", tmp_path / str(i), settings, 10)
-        errors.append(distance(run.model, expected))
+        model = train("message", tmp_path / str(i), settings, 10)
+        errors.append(distance(model, expected))
     assert 0.0 < errors[0] < 1.5 * errors[1]

@@ -231,6 +231,12 @@ class App(Literal):
         return is_shared and not misses and is_steady
 
     @property
+    def limits_norm(self) -> bool:
+        """Whether clients scale decoded updates down to the length of their own."""
+        has_rule = any(a.role in ("uplink rule", "lossless rule") for a in self.arrays)
+        return self.uplink == "auto" and not (has_rule or self.is_stateful)
+
+    @property
     def has_troubles(self) -> bool:
         return any(mishap.kind in TROUBLES for mishap in self.mishaps)
 

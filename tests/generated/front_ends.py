@@ -53,7 +53,7 @@ def list_settings(app: App) -> dict[str, Any]:
         "preset": app.preset,
         "feedback": app.feedback,
         "memory": app.memory,
-        "max_norm": app.max_norm,
+        **({"max_norm": app.max_norm} if app.max_norm else {}),
         "exact": [app.name_array(i) for i in app.select_arrays("exact")],
         "personal": [app.name_array(i) for i in app.select_arrays("personal")],
         "replays": app.replays,

@@ -66,6 +66,11 @@ class Call:
     has_arrived: bool = False
     decoded: Model | None = None
 
+    @property
+    def completed_rounds(self) -> int:
+        """The number of rounds that have trained the model of this call."""
+        return self.round - bool(self.trained)
+
     def __str__(self) -> str:
         return f"round {self.round}, client {self.client}"
 

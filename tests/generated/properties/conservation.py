@@ -87,7 +87,7 @@ def _check_clipped_update(record: Record, turn: Turn) -> str:
     together = sum(c.has_arrived for c in record.trainings if c.round == call.round)
     is_known = together >= 3 and app.front_end != "FedBuff"
     is_known |= abs(norm - CLIPPING_NORM) < abs(norm - unscaled)
-    is_scaled = is_known and app.max_norm and unscaled > CLIPPING_NORM
+    is_scaled = is_known and not app.limits_norm and unscaled > CLIPPING_NORM
     scale = CLIPPING_NORM / unscaled if is_scaled else 1.0
     for i, x in found.items():
         tolerance = compute_rounding(app.arrays[i], call.decoded[i], call.received[i])

@@ -93,11 +93,6 @@ def check_initial_arrays(app: App, call: Call) -> Iterator[str]:
         yield "initial arrays"
 
 
-def _count_rounds(call: Call) -> int:
-    """Return the number of rounds that have trained the model of a call."""
-    return call.round - bool(call.trained)
-
-
 def _check_delta(app: App, call: Call, earlier: list[Call], last: int) -> str:
     """Check that no error outlasts a delta, beyond what its compressor may leave.
 
@@ -122,7 +117,7 @@ def _check_delta(app: App, call: Call, earlier: list[Call], last: int) -> str:
     # A client starts again, as a new one, if FedAdam has widened the arrays. It may do
     # so if it has missed a model.
     is_wider = call.restored[0].dtype != previous.restored[0].dtype
-    is_behind = _count_rounds(call) > _count_rounds(previous) + 1
+    is_behind = call.completed_rounds > previous.completed_rounds + 1
     if is_wider or is_behind or app.mishaps or app.resume_after:
         is_precise |= all(_is_like_first(app, call, index) for index in call.sent)
         label = "catching up"

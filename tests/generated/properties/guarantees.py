@@ -10,7 +10,7 @@ from itertools import groupby
 
 import numpy as np
 
-from tests.generated.app import OPTIMIZERS, App
+from tests.generated.app import App
 from tests.generated.behaviors import Model, from_real, to_real
 from tests.generated.front_ends import list_settings
 from tests.generated.properties.compare import (
@@ -257,9 +257,5 @@ def check_no_warning(record: Record) -> Iterator[str]:
         # The manual promises this one if clients come and go.
         if app.num_connected is not None:
             warnings = [w for w in warnings if "has evicted their references" not in w]
-        # These subclasses have linear=True, and their optimizers change a counter.
-        has_counter = not all(spec.is_float for spec in app.arrays)
-        if has_counter and app.gets_mean and app.strategy in OPTIMIZERS:
-            warnings = [w for w in warnings if "linear=True has replaced" not in w]
         require(not warnings, "an ordinary app gets a warning", warnings)
         yield "ordinary app"

@@ -13,8 +13,8 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from fl_lowrank.downlink.message import Broadcast, StoredDelta
-from fl_lowrank.downlink.reference_model import ZERO_MODEL, apply_links
+from fl_lowrank.downlink.message import Broadcast
+from fl_lowrank.downlink.reference_model import ZERO_MODEL, _apply_link
 from fl_lowrank.model.exact_arrays import split_lossy_and_exact
 from fl_lowrank.types import Tensors
 from fl_lowrank.wire.payloads import layout_of
@@ -32,11 +32,6 @@ _MARGIN = 0.5
 def _to_tensor(x: np.ndarray) -> torch.Tensor:
     tensor = torch.tensor(x)
     return torch.view_as_real(tensor) if tensor.is_complex() else tensor
-
-
-def _apply_link(start: Tensors, data: bytes) -> Tensors:
-    """Apply one link without verifying fingerprints."""
-    return dict(apply_links(start, 1, [StoredDelta(1, data)], 2, is_approximate=True))
 
 
 class _CuriousClient:
@@ -62,7 +57,7 @@ class _CuriousClient:
             return  # `check_holders` allows this only with replays
         model = start
         for link, after in zip(sent.links, chain[1:], strict=True):
-            model = self.references[after] = _apply_link(model, link.data)
+            model = self.references[after] = dict(_apply_link(model, link.data))
             yield "link", model
         if sent.links:
             yield "base", {n: x - (model[n] - start[n]) for n, x in whole.items()}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tests.generated.app import NODE_CHANGES, OPTIMIZERS, App
+from tests.generated.app import NODE_CHANGES, App
 from tests.generated.behaviors import FOLLOWERS, to_real
 from tests.generated.process import observe_app
 from tests.generated.properties.compare import (
@@ -64,8 +64,6 @@ def _follows_node_change(app: App, round_: int) -> bool:
 
 def _is_like_plain(app: App, index: int) -> bool:
     spec = app.arrays[index]
-    if spec.role == "statistic" and app.gets_mean and app.strategy in OPTIMIZERS:
-        return False  # bypasses the server optimizer
     # Flower turns integers into floats; the other properties check such arrays.
     return spec.is_float and spec.role != "personal"
 

@@ -16,7 +16,6 @@ from tests.generated.behaviors import to_real
 from tests.generated.properties.compare import (
     compute_rounding,
     find_clamped,
-    is_identical,
     require,
     require_close,
 )
@@ -40,10 +39,7 @@ def check_one_mean(record: Record) -> Iterator[str]:
         names = mean.keys() == model.keys() == turns[0].call.decoded.keys()
         require(names, "the mean has other arrays", f"round {round_}")
         for index, x in mean.items():
-            where, spec = f"round {round_}, array {index}", app.arrays[index]
-            if spec.role == "statistic" or not spec.is_float:
-                is_mean = is_identical(model[index], x.astype(model[index].dtype))
-                require(is_mean, "the optimizer has changed a statistic", where)
+            where = f"round {round_}, array {index}"
             yield _check_array(app, turns, index, to_real(x), where)
 
 
@@ -55,8 +51,8 @@ def _check_array(
     replies = [to_real(call.decoded[index]) for call in calls]
     pairs = zip(weights, replies, strict=True)
     expected = np.asarray(sum(weight * x for weight, x in pairs) / sum(weights))
-    if not spec.is_float:  # the mean loses its fractional part
-        require_close(found, expected, 1.0 - 1e-6, "wrong mean of integers", where)
+    if not spec.is_float:
+        require_close(found, expected, 1e-9, "wrong mean of integers", where)
         return "mean of integers"
     sent = to_real(calls[0].sent.get(index, np.zeros(())))
     # The server clamps each individual reply, but the mean only as a whole.

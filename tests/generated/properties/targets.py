@@ -16,7 +16,7 @@ import numpy as np
 from fl_lowrank.defaults import MOMENTUM_DOWNLINK, MOMENTUM_UPLINK, PRESETS
 from fl_lowrank.parsing.scheduled import parse_scheduled
 from tests.generated.app import OPTIMIZERS, App
-from tests.generated.behaviors import Model, to_real
+from tests.generated.behaviors import Model, create_model, to_real
 from tests.generated.properties.compare import FRAMING_BYTES, require
 from tests.generated.properties.conservation import read_state
 from tests.generated.properties.history import Turn, list_turns
@@ -94,12 +94,12 @@ def _find_uplink_target(app: App, round_: int) -> Target:
     if app.uplink != "auto":
         return TARGETS[app.uplink]
     is_strict = app.strategy in OPTIMIZERS or app.feedback == "plain"
-    spec = PRESETS[app.preset].uplink
-    if is_strict and app.preset != "precise":
-        spec = MOMENTUM_UPLINK
+    spec = MOMENTUM_UPLINK if is_strict else PRESETS[app.preset].uplink
     pairs = re.findall(r"(nmse|ratio)=([^,)]+)", parse_scheduled(spec).at(round_))
     target = Target(**{name: float(value) for name, value in pairs})
-    if app.preset == "default" and not is_strict:
+    if app.preset == "precise":
+        target = target._replace(nmse=0.001)
+    if app.preset != "compact" and not is_strict:
         size_floor = min(4000 / _count_bytes(app), 0.25)
         return target._replace(ratio=max(target.ratio, size_floor))
     return target
@@ -115,6 +115,16 @@ def _compute_exact_reply(app: App, turn: Turn) -> Model:
     return exact
 
 
+def _undo_norm_limit(call: Call, exact: Model) -> Model:
+    """Lengthen each array's update to its best fit; targets hold before the limit."""
+    model = {}
+    for i, x in call.decoded.items():
+        found, wanted = (to_real(y) - call.sent[i] for y in (x, exact[i]))
+        factor = np.vdot(found, wanted) / np.vdot(found, found) if found.any() else 1.0
+        model[i] = call.sent[i] + max(factor, 1.0) * found
+    return model
+
+
 def check_uplink_targets(record: Record) -> Iterator[str]:
     """Each reply of round 1 meets the targets, and the whole run does on average."""
     app = record.app
@@ -127,7 +137,8 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
         if call.decoded is None:
             continue
         exact = _compute_exact_reply(app, turn)
-        error = compute_distance(exact, call.decoded)
+        decoded = _undo_norm_limit(call, exact) if app.limits_norm else call.decoded
+        error = compute_distance(exact, decoded)
         nmse = error / compute_distance(exact, call.sent)
         target = _find_uplink_target(app, call.round)
         size = target.compute_size(app)
@@ -195,51 +206,44 @@ def _compute_rms(a: Model, b: Model) -> float:
     return (compute_distance(a, b) / sum(x.size for x in a.values())) ** 0.5
 
 
-def _find_default_step(
-    app: App, call: Call, updates: dict[Call, float], last: Call | None
-) -> float | None:
-    """Return the largest step that the manual allows; None before the first update.
+def _list_changes(record: Record, call: Call, last: Call | None) -> list[float]:
+    """Return by how much a round has moved the global model, and the client's own."""
+    models = {0: create_model(record.app)} | record.models
+    earlier = [x for round_, x in models.items() if round_ <= call.completed_rounds]
+    changes = [*filter(None, map(_compute_rms, earlier, earlier[1:]))][-1:]
+    if last is not None:
+        gap = max(call.completed_rounds - last.completed_rounds, 1)
+        changes.append(_compute_rms(call.sent, last.sent) / gap)
+    return changes
 
-    ``last`` is the client's previous call.
-    """
-    version = call.round if call.trained else call.round + 1
-    rounds = [other.round for other in updates if other.round < version]
-    if not rounds:
-        return None
-    if app.front_end == "FedBuff":  # any job that was in flight may be the last
-        typical = max(list(updates.values())[-3 * app.num_clients :])
-    else:
-        typical = np.median([x for c, x in updates.items() if c.round == rounds[-1]])
-    if app.strategy == "FedAdam" and last is not None:  # it may outrun the updates
-        move = _compute_rms(call.sent, last.sent) / max(call.round - last.round, 1)
-        typical = max(typical, move)
-    is_strict = app.strategy in OPTIMIZERS and app.preset != "precise"
+
+def _find_step_factor(app: App, version: int) -> float:
+    """Return the largest step that the manual allows, relative to a round's change."""
+    has_optimizer = app.strategy in OPTIMIZERS
+    is_strict = has_optimizer and app.preset != "precise"
     spec = MOMENTUM_DOWNLINK if is_strict else PRESETS[app.preset].downlink
     (factor,) = re.findall(r"updates=([^,)]+)", parse_scheduled(spec).at(version))
-    return float(factor) * typical
+    return float(factor) * (1.0 if has_optimizer else 1.5)
 
 
 def check_default_downlink(record: Record) -> Iterator[str]:
-    """Every client's model is within half a step, which follows the clients' updates.
+    """Every client's model is within half a step, which follows the model's change.
 
     This bounds the root mean square of the error, whichever rounds a client has missed.
     """
     app = record.app
     if not (app.has_ordinary_weights and app.downlink in (True, "auto")):
         return
-    if app.is_stateful:  # such clients compress the difference to their shared vector
-        return
-    turns = {turn.call: turn for turn in list_turns(record)}
-    updates: dict[Call, float] = {}
     last_calls: dict[int, Call] = {}
+    # A client's step follows only its own models, of which a new one has had none.
+    jobs = record.sent_jobs if app.own_models != "none" else ()
+    new = {job.call for job in jobs if any(x.is_first for x in job.arrivals)}
     for call in record.calls:
-        step = _find_default_step(app, call, updates, last_calls.get(call.client))
+        changes = _list_changes(record, call, last_calls.get(call.client))
         last_calls[call.client] = call
-        if step is not None:
+        if any(changes) and call not in new:
+            step = max(changes) * _find_step_factor(app, call.completed_rounds + 1)
             error = _compute_rms(call.sent, call.restored)
             where = f"{call}: {error / step:.3g} steps"
             require(error <= step / 2.0, "the default downlink is coarse", where)
             yield "default step"
-        if call.decoded is not None:
-            exact = _compute_exact_reply(app, turns[call])
-            updates[call] = _compute_rms(exact, call.sent)

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.downlink_runs import (
     UPLINK,
     RecordingGrid,
+    broadcast_in,
     compress,
     run,
 )
 from tests.support.small_runs import (
     DIM,
+    app_of,
     initial_arrays,
+    local_steps,
+    record_of,
     train,
 )
 
@@ -41,14 +47,23 @@ def test_catch_up_deltas_at_most_double_the_downlink() -> None:
     inner = StartingTogether(fraction_train=0.1, fraction_evaluate=0.0)
     strategy = compress(inner, "*: uniform(bits=3, block=256)", replays=True)
     catching_up = current = 0
-    _, grid = run(strategy, 100, 20)
-    for sent in grid.broadcasts:
+
+    def step(arrays, partition):
+        """Train away from zero, around which each model would count as unrelated."""
+        return {"w": (local_steps(arrays["w"] - 10, partition) + 10).astype("f4")}
+
+    grid, broadcasts = LoopbackGrid(app_of(step), 20), []
+    grid.on_request = lambda m: broadcasts.extend(filter(None, [broadcast_in(m)]))
+    train(
+        strategy, grid=grid, arrays=record_of(w=np.full(DIM, 10, "f4")), num_rounds=100
+    )
+    for sent in broadcasts:
         if sent.is_uncompressed:
             continue
         sizes = [len(k.data) for k in sent.links] + [len(sent.rest)] * bool(sent.rest)
         current += sizes[-1]
         catching_up += sum(sizes[:-1])
-    assert 20 <= grid.count_uncompressed() <= 40
+    assert 20 <= sum(sent.is_uncompressed for sent in broadcasts) <= 40
     assert 0.4 * current < catching_up <= current
 
 

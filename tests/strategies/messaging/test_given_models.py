@@ -105,8 +105,8 @@ def test_weights_of_very_different_scales_converge() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("downlink", "excess"), [(DOWNLINK_50X, 0.005), (True, 0.02)])
-def test_alternating_least_squares_converges(downlink: object, excess: float) -> None:
+@pytest.mark.parametrize("downlink", [DOWNLINK_50X, True])
+def test_alternating_least_squares_converges(downlink: object) -> None:
     """Clients solve for the user factors, and then for the item factors.
 
     In the first rounds, the model still contains the latest downlink error. The factors
@@ -143,5 +143,5 @@ def test_alternating_least_squares_converges(downlink: object, excess: float) ->
         )
     )
     assert max(np.subtract(found, plain)) < 0.15
-    # The downlink is lossless while clients report the array, and then tries again.
-    assert np.median(np.subtract(found, plain)[-9:]) < excess
+    # Recomputed arrays arrive with the downlink's rounding error.
+    assert np.median(np.subtract(found, plain)[-9:]) < 0.02

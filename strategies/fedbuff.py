@@ -22,6 +22,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result
 
 from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.conversions import widen_half
 from fl_lowrank.flower.internals import log
 from fl_lowrank.model.exact_arrays import is_statistic
 from fl_lowrank.parsing import values
@@ -260,10 +261,15 @@ class FedBuff(FedAvg):
         arrays = {}
         for name, array in self.version.arrays.items():
             old = array.numpy()
+            if old.dtype.kind != "f" and not self.buffered[name].any():
+                arrays[name] = Array(old)  # float64 cannot hold all 64-bit integers
+                continue
             new = old + self.buffered[name] / total
             # An integer array stays integer only if clients return it so: counters do,
             # weights that were initialized with integers do not.
             dtype = old.dtype if old.dtype.kind == "f" else np.dtype(self.dtypes[name])
+            if old.dtype.kind == "f" and self.dtypes[name] != array.dtype:
+                dtype = np.dtype(widen_half(array.dtype))
             if dtype.kind in "iu":
                 new = np.rint(new)
             arrays[name] = Array(np.asarray(new, dtype))

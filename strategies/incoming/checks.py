@@ -81,7 +81,8 @@ def find_diverged(
         if strange := [name for name in sorted(names) if counts[name] <= most]:
             msg = (
                 f"array {strange[0]!r}: finite values have become NaN, infinite or "
-                "implausibly large; check whether the client's training has diverged"
+                "larger than weights can be; check whether the client's training has "
+                "diverged"
             )
             yield i, DivergenceError(msg)
 

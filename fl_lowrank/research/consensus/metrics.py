@@ -18,7 +18,7 @@ def average(models: Sequence[Tensors]) -> dict[str, Tensor]:
     for name, first in models[0].items():
         total = torch.zeros(first.shape, dtype=torch.float64)
         for model in models:
-            total += model[name]
+            total += model[name].to(torch.float64)
         mean = total / len(models)
         out[name] = (mean if first.dtype.is_floating_point else mean.round()).to(
             first.dtype

@@ -18,9 +18,10 @@ from torch import Tensor
 from ...codecs.numbers import write_varint
 from ...errors import WireError
 from ...model.codec import ModelCodec
+from ...model.exact_arrays import as_payload, decode_exact
 from ...model.group_table import MAX_TENSORS
 from ...rng import Rng
-from ...wire.framing import DTYPES, Reader, dtype_code, open_sealed, seal
+from ...wire.framing import ARRAY_DTYPES, DTYPE_CODES, DTYPES, Reader, open_sealed, seal
 from ...wire.payloads import MAX_DIMENSIONS, MAX_ENTRIES, Layout, TensorLayout
 
 #: Key of the request in the config of the relay's message.
@@ -31,6 +32,8 @@ STEPS_KEY, FIRST_STEP_KEY = "local-steps", "first-local-step"
 
 _MAX_NAME = 4096
 _EXACT = ModelCodec("identity()")
+#: The dtypes of payloads, in the order of their codes, and then those of other arrays.
+_CODES = [*dict.fromkeys([*DTYPES.values(), *ARRAY_DTYPES.values()])]
 
 
 @dataclass(frozen=True)
@@ -57,7 +60,11 @@ class RelayMessage:
         parts = [write_varint(len(self.layout))]
         for name, tensor in self.layout.items():
             text = name.encode()
-            parts += [write_varint(len(text)), text, bytes([dtype_code(tensor.dtype)])]
+            parts += [
+                write_varint(len(text)),
+                text,
+                bytes([_CODES.index(tensor.dtype)]),
+            ]
             parts += map(write_varint, (len(tensor.shape), *tensor.shape))
         parts += [write_varint(len(self.flow)), self.flow, self.model]
         return seal(*parts)
@@ -77,7 +84,16 @@ class RelayMessage:
 
 def lossless_bytes(tensors: Mapping[str, Tensor]) -> bytes:
     """Encode tensors losslessly; return empty bytes if there are none."""
-    return _EXACT.encode(tensors, {}, Rng(0))[0] if tensors else b""
+    coded = {
+        n: x if x.dtype in DTYPE_CODES else as_payload(x) for n, x in tensors.items()
+    }
+    return _EXACT.encode(coded, {}, Rng(0))[0] if tensors else b""
+
+
+def decode_lossless(data: bytes, layout: Layout) -> dict[str, Tensor]:
+    """Invert `lossless_bytes`; raise `WireError` if the bytes hold other arrays."""
+    bits = [name for name, t in layout.items() if t.dtype not in DTYPE_CODES]
+    return decode_exact(data, layout, bits)
 
 
 def _read_entry(reader: Reader) -> tuple[str, TensorLayout]:
@@ -87,9 +103,9 @@ def _read_entry(reader: Reader) -> tuple[str, TensorLayout]:
         msg = "relay message: a name is not UTF-8"
         raise WireError(msg) from error
     (code,) = reader.take(1)
-    if code not in DTYPES:
+    if code >= len(_CODES):
         msg = f"relay message: array {name!r} has the unknown dtype {code}"
         raise WireError(msg)
     num_dimensions = reader.varint(MAX_DIMENSIONS, "number of dimensions")
     shape = tuple(reader.varint(MAX_ENTRIES, "size") for _ in range(num_dimensions))
-    return name, TensorLayout(shape, DTYPES[code])
+    return name, TensorLayout(shape, _CODES[code])

@@ -12,13 +12,14 @@ from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.serverapp import strategy as strategies
 
-from fl_lowrank.clients import CompressedClient, CompressionMod
-from fl_lowrank.strategies import Compressed, CompressedGrid
+from fl_lowrank.clients import CompressedClient, CompressionMod, ConsensusMod
+from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.framing import ARRAY_DTYPES
 from tests.support import legacy_runs
+from tests.support.decentralised_runs import STRATEGIES
 from tests.support.random_arrays import noise
-from tests.support.small_runs import partition_of
+from tests.support.small_runs import app_of, partition_of, record_of
 
 FRONT_ENDS = "Compressed", "legacy", "CompressedGrid"
 NUM_SITES = 3
@@ -272,3 +273,29 @@ def test_a_run_whose_dtypes_have_widened_resumes_twice(
     check_last_arrays(whole, resumed)
     assert resumed.final[0].dtype == np.float32
     assert compute_ratio(resumed, "down") > 0.8 * compute_ratio(whole, "down")
+
+
+@pytest.mark.parametrize("name", ["FedBuff", *STRATEGIES])
+def test_our_own_strategies_keep_unchanged_integers(name):
+    most = 2**64 if name == "FedBuff" else 2**50  # peers refuse integers above 2^53
+    keys = {t: np.array([min(np.iinfo(t).max, most), 7] * 50, t) for t in INTEGERS}
+
+    def train(arrays, site):
+        return arrays | {"w": step(arrays["w"], site, 1)}
+
+    if name == "FedBuff":
+        strategy, app = Compressed(FedBuff(2, 2, fraction_evaluate=0.0)), app_of(train)
+    else:
+        strategy, app = STRATEGIES[name](), app_of(train, [ConsensusMod()])
+    final = strategy.start(LoopbackGrid(app, 4), record_of(w=W, **keys), 2).arrays
+    assert not np.array_equal(final["w"].numpy(), W)
+    for dtype, key in keys.items():
+        np.testing.assert_array_equal(final[dtype].numpy(), key, strict=True)
+
+
+def test_fedbuff_keeps_small_steps_of_a_float16_model():
+    app = app_of(lambda arrays, _: {"w": arrays["w"].astype("f") + np.float32(1e-5)})
+    strategy = Compressed(FedBuff(2, 2, fraction_evaluate=0.0))
+    first = W.astype("e")
+    final = strategy.start(LoopbackGrid(app, 2), record_of(w=first), 1).arrays
+    assert np.mean(final["w"].numpy() - first) == pytest.approx(1e-5, rel=0.15)

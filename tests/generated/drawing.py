@@ -146,7 +146,7 @@ def draw_troubled_apps(*kinds: str, **choices: Sequence[Any]) -> st.SearchStrate
     """Draw apps with the default compressors, whose training fails for some rounds.
 
     The first spell of trouble has one of the ``kinds``. The run lasts long enough for
-    any pause that doubles with each failure.
+    a first pause of five rounds, and for any pause that doubles with each failure.
     """
 
     def trouble(app: App, first: tuple, others: list[tuple]) -> App:
@@ -156,7 +156,7 @@ def draw_troubled_apps(*kinds: str, **choices: Sequence[Any]) -> st.SearchStrate
             for round_ in range(start, start + length)
             for client in range(0, app.num_clients, step)
         ]
-        num_rounds = 2 * max(mishap.round for mishap in mishaps) + 6
+        num_rounds = 2 * max(mishap.round for mishap in mishaps) + 8
         return replace(app, mishaps=tuple(mishaps), num_rounds=num_rounds)
 
     def draw_spells(*kinds: str) -> st.SearchStrategy[tuple]:

@@ -204,9 +204,13 @@ def _check_received(app: SecureApp, round_: RoundRecord, index: int) -> Iterator
 
 
 def _is_same(array: Array, found: np.ndarray, sent: np.ndarray) -> bool:
-    """Compare two arrays; floats may return to their dtype in the first model."""
-    if array.kind != "integers" and found.dtype == array.dtype:
-        sent = sent.astype(array.dtype)
+    """Compare two arrays; floats may return to their dtype in the first model.
+
+    A float16 array that has become wider returns to float32.
+    """
+    dtypes = array.dtype, np.result_type(array.dtype, np.float32)
+    if array.kind != "integers" and found.dtype in dtypes:
+        sent = sent.astype(found.dtype)
     return np.array_equal(found, sent)
 
 

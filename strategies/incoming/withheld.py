@@ -27,7 +27,8 @@ def withhold(message: Message, reason: str) -> None:
 
 def read_withholding_reason(message: Message) -> str | None:
     """Return the reason that was given to `withhold`; None for any other message."""
-    reason = message.content.config_records.get(REQUEST_KEY, {}).get(REFUSAL_KEY)
+    record = message.content.config_records.get(REQUEST_KEY, ConfigRecord())
+    reason = record.get(REFUSAL_KEY)
     return reason if isinstance(reason, str) else None
 
 

@@ -90,7 +90,7 @@ def lossless_bytes(tensors: Mapping[str, Tensor]) -> bytes:
     return _EXACT.encode(coded, {}, Rng(0))[0] if tensors else b""
 
 
-def decode_lossless(data: bytes, layout: Layout) -> dict[str, Tensor]:
+def decode_lossless(data: bytes | memoryview, layout: Layout) -> dict[str, Tensor]:
     """Invert `lossless_bytes`; raise `WireError` if the bytes hold other arrays."""
     bits = [name for name, t in layout.items() if t.dtype not in DTYPE_CODES]
     return decode_exact(data, layout, bits)

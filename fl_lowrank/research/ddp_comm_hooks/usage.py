@@ -27,7 +27,7 @@ class ParameterUsage:
         self.used: set[str] = set()
         for parameter, name in names.items():
             hook = partial(_mark_as_used, self.used, name)
-            parameter.register_post_accumulate_grad_hook(hook)
+            parameter.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Register the hooks again in a copy, since copied parameters have none."""

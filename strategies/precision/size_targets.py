@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any
 
+from fl_lowrank.compressors.allocation.rate_control import SIZE_ACCEPTED
 from fl_lowrank.defaults import MAX_FLOOR_RATIO, Preset
 from fl_lowrank.parsing.rules import trees_of
 from fl_lowrank.parsing.syntax import Call
@@ -43,8 +44,11 @@ def raise_size_targets(
     factor = mean_absence if protections.scales_with_absence else 1
     floor = 0.0
     if model_bytes > 0:
-        # Rounded, because every request carries the spec string.
-        floor = min(round(protections.size_floor / model_bytes, 6), MAX_FLOOR_RATIO)
+        floor = min(protections.size_floor / model_bytes, MAX_FLOOR_RATIO)
+        if protections.is_strict:
+            # A message may stay a little below its target, but not below this floor.
+            floor /= SIZE_ACCEPTED
+        floor = round(floor, 6)  # every request carries the spec string
     if factor <= 1 and floor == 0.0:
         return preset
     return preset.with_specs(

@@ -101,6 +101,8 @@ def _find_uplink_target(app: App, round_: int) -> Target:
         target = target._replace(nmse=0.001)
     if app.preset != "compact" and not is_strict:
         size_floor = min(4000 / _count_bytes(app), 0.25)
+        if app.preset == "precise":
+            size_floor /= 0.95
         return target._replace(ratio=max(target.ratio, size_floor))
     return target
 

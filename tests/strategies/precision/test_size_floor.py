@@ -111,7 +111,7 @@ SETTINGS = {
     "switched on": ({"downlink": True}, [0.1, 0.1]),
     "compact": ({"preset": "compact"}, [0.01, 0.005]),
     "compact switched on": ({"preset": "compact", "downlink": True}, [0.01, 0.01]),
-    "precise": ({"preset": "precise"}, [0.1, 0.1]),
+    "precise": ({"preset": "precise"}, [0.105263, 0.105263]),
     "uplink of another wrapper": (
         {"uplink": Compressed(FedAvg(), preset="compact").uplink},
         [0.01, 0.1],

@@ -84,9 +84,11 @@ def check_rounds(folder: Path) -> None:
         assert read_calls(folder / f"trained-{client}") == sorted([*rounds, RESUMED])
     usual = rounds[DELETED - 1]["bytes_down"]
     assert usual < rounds[DELETED - 1]["bytes_down_dense"] / 20  # of two messages
-    assert rounds[DELETED]["bytes_down"] > 1.5 * usual
+    # Deltas vary with the model's change, but stay far below one first message.
+    limit = rounds[1]["bytes_down"] / NUM_CLIENTS / 2
+    assert rounds[DELETED]["bytes_down"] > limit
     for round_ in DELETED + 1, RESTARTED, RESUMED + 1:
-        assert rounds[round_]["bytes_down"] < 1.5 * usual, round_
+        assert rounds[round_]["bytes_down"] < limit, round_
 
 
 def check_evaluations(folder: Path, first_round: int) -> None:

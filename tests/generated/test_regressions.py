@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.generated.app import App, ArraySpec, Mishap
@@ -420,6 +422,15 @@ def test_the_app_has_all_properties(name: str) -> None:
     tally = Tally()
     check_app(REGRESSIONS[name], tally)
     assert tally.checks["conservation"]
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
+def test_a_run_recovers_after_all_clients_have_diverged(front_end: str) -> None:
+    mishaps = [Mishap("huge update", r, client) for r in (3, 4, 5) for client in (0, 1)]
+    app = App((ArraySpec((72, 64)),), front_end, downlink=True, num_rounds=18, seed=45)
+    tally = Tally()
+    check_app(replace(app, mishaps=tuple(mishaps)), tally)
+    assert tally.checks["recovery"].keys() == {"finished", "model", "savings"}
 
 
 @pytest.mark.xfail(strict=True, raises=Violation, reason="they are taken for a delta")

@@ -149,6 +149,21 @@ def test_what_is_cut_off_arrives_later():
     assert abs(np.vdot(third, first)) < 0.5 * np.vdot(first, first)
 
 
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("size", [0.0, 1.0])
+def test_residual_of_a_diverged_model_does_not_outlive_it(api, size):
+    """The server replaces the model after round 2, by zeros or by ordinary weights."""
+
+    def fit(model, *_):
+        return [model[0] + 0.1 * (draw(1) - model[0])]
+
+    def aggregate(_, replies, round_):
+        return [size * draw(2)] if round_ == 2 else replies[0]
+
+    plain, found = ListApp([1e7 * draw(0)], fit, aggregate).compare(api)
+    assert measure(found.model[0], plain.model[0]) < 0.1 * measure(plain.model[0], 0.0)
+
+
 class Watching(Overriding):
     """Records the length of each update."""
 

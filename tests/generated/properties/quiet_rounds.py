@@ -17,6 +17,7 @@ from tests.generated.record import Job, Record
 #: In these rounds all clients receive one model, the server finds that they hold too
 #: many versions of it, and some start again together.
 _SETTLING_ROUNDS = 3
+_MAX_SHARED_REFERENCES = 16
 
 
 def check_quiet_rounds(record: Record) -> Iterator[str]:
@@ -56,8 +57,11 @@ def _list_jobs_after_quiet_rounds(record: Record) -> list[Job]:
 
 def _check_references(record: Record, model: Model) -> Iterator[str]:
     """Count the last checkpoint's references by the files of their largest array."""
+    app = record.app
     if files := record.stored[max(record.stored)]:
         count = sum(size >= max(x.nbytes for x in model.values()) for size in files)
-        limit = record.app.num_clients + (record.app.initial_arrays != "none")
+        # Without replays, clients that have missed different rounds never share one.
+        limit = _MAX_SHARED_REFERENCES if app.replays else app.num_clients
+        limit += app.initial_arrays != "none"
         require(count <= limit, "references do not merge", f"{count} are stored")
         yield "retained references"

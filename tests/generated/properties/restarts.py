@@ -110,7 +110,9 @@ def check_savings(record: Record) -> Iterator[str]:
     if not (usual := _list_settled_jobs(observe_app(healthy))):
         return
     if app.strategy in OPTIMIZERS:  # they widen the arrays, which are then sent anew
-        usual = [job for job in usual if job.round >= settled[0].round] or usual
+        early = (job for job in usual if job.round < settled[0].round)
+        anew = {job for job in early if any(x.is_first for x in job.arrivals)}
+        usual = [job for job in usual if job not in anew] or usual
     for link, measure in {
         "downlink": lambda job: sum(job.sizes) / _count_allowed_deltas(record, job),
         "uplink": lambda job: job.call.bytes_up if job.call else 0,

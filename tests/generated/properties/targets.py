@@ -26,6 +26,8 @@ from tests.generated.record import Call, Record
 _MIN_ERROR_SHARE = 0.75
 #: The factor by which the mean of a short run may miss a target that holds on average.
 _AVERAGE_SLACK = 1.25
+#: The strictest error target, which also limits the precision of a first message.
+_MIN_NMSE = 1e-6
 
 
 class Target(NamedTuple):
@@ -82,7 +84,7 @@ def _check_messages(
         size = sizes.mean()
         # A message is smaller if little but rounding error is left to send: less than
         # the strictest nmse that a spec string can ask for.
-        is_full = slack * size >= 0.95 * wanted or errors.max() < 1e-6
+        is_full = slack * size >= 0.95 * wanted or errors.max() < _MIN_NMSE
         require(is_full, f"the {link} sends too little", where)
         narrow += [f"{link} size"] * bool(size <= slack * wanted + FRAMING_BYTES)
     require(narrow, f"the {link} sends too much", where)
@@ -237,15 +239,18 @@ def check_default_downlink(record: Record) -> Iterator[str]:
     if not (app.has_ordinary_weights and app.downlink in (True, "auto")):
         return
     last_calls: dict[int, Call] = {}
-    # A client's step follows only its own models, of which a new one has had none.
-    jobs = record.sent_jobs if app.own_models != "none" else ()
-    new = {job.call for job in jobs if any(x.is_first for x in job.arrivals)}
+    new = {j.call for j in record.sent_jobs if any(x.is_first for x in j.arrivals)}
     for call in record.calls:
         changes = _list_changes(record, call, last_calls.get(call.client))
         last_calls[call.client] = call
-        if any(changes) and call not in new:
+        # A client's step follows only its own models, of which a new one has had none.
+        if any(changes) and (call not in new or app.own_models == "none"):
             step = max(changes) * _find_step_factor(app, call.completed_rounds + 1)
             error = _compute_rms(call.sent, call.restored)
             where = f"{call}: {error / step:.3g} steps"
-            require(error <= step / 2.0, "the default downlink is coarse", where)
+            size = _compute_rms(call.sent, dict.fromkeys(call.sent, np.zeros(())))
+            floor = _MIN_NMSE**0.5 * size if call in new else 0.0
+            require(
+                error <= max(step / 2.0, floor), "the default downlink is coarse", where
+            )
             yield "default step"

@@ -241,7 +241,10 @@ def check_default_downlink(record: Record) -> Iterator[str]:
     last_calls: dict[int, Call] = {}
     new = {j.call for j in record.sent_jobs if any(x.is_first for x in j.arrivals)}
     for call in record.calls:
-        changes = _list_changes(record, call, last_calls.get(call.client))
+        last = last_calls.get(call.client)
+        if last in new and last.completed_rounds == call.completed_rounds:
+            new.add(call)  # it trains the first model, which it has evaluated
+        changes = _list_changes(record, call, last)
         last_calls[call.client] = call
         # A client's step follows only its own models, of which a new one has had none.
         if any(changes) and (call not in new or app.own_models == "none"):

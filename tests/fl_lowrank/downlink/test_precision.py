@@ -124,6 +124,18 @@ def test_uneven_weights_keep_their_small_entries_in_every_message():
         assert (found["w"] / model["w"] - 1.0).abs().median() < 0.02
 
 
+def test_uneven_weights_stay_precise_after_a_first_message():
+    """The deltas alone would not show that the small entries need a finer step."""
+    network = Network(replays=False)
+    scales = torch.logspace(-2, 2, 100)[:, None]
+    for number in range(4):
+        model = {
+            "w": scales * (normal(100, 50) + 0.1 * number * normal(100, 50, seed=1))
+        }
+        found = network.get(model, number)
+    assert (found["w"] / model["w"] - 1.0).abs().median() < 0.02
+
+
 def test_a_counter_in_a_flat_vector_does_not_stop_the_weights():
     network = Network()
     start = normal(5000)

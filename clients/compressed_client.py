@@ -27,6 +27,8 @@ _UNSET: dict[str, tuple[object, ...]] = {
     "gradient": (None,),
     "memory": ("auto",),
     "device": ("auto",),
+    "upload_limit": (None,),
+    "download_limit": (None,),
 }
 _IGNORED = (
     "CompressedClient: the CompressionMod of the ClientApp compresses in place of this "
@@ -80,7 +82,8 @@ class CompressedClient(ClientWithMod):
         Where the residual is stored; see `CompressionMod`. With an absolute path and a
         ``name``, the residual survives a restart of the process.
     **options
-        Other arguments of `CompressionMod`, such as ``initial_arrays`` or ``gradient``.
+        Other arguments of `CompressionMod`, such as ``initial_arrays``,
+        ``upload_limit`` and ``download_limit``.
 
     Raises
     ------

@@ -74,7 +74,7 @@ TIERS: tuple[tuple[str, ...], ...] = (
     ("research.importance", "research.mixing", "wire"),
     ("compressors",),
     ("parsing",),
-    ("defaults", "feedback"),
+    ("defaults", "feedback", "limits"),
     ("research.theory", "model"),
     ("research.averaging", "flower"),
     ("feedback_state",),

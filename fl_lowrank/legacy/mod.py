@@ -33,6 +33,7 @@ from ..flower.internals import (
     owner_of,
 )
 from ..flower.npy import read_array
+from ..limits import read_excess
 from ..wire.requests import MASKING_KEY, REFUSAL_KEY, REQUEST_KEY, STYPE, Request
 from . import masked, wire
 from .arrays import to_record, to_tensors
@@ -68,7 +69,13 @@ def serve(
         record = content.array_records.get(f"{task}ins.parameters")
         if record and wire.holds_request(to_tensors(record), _type_of(record)):
             return _serve_request(task, answer, message, context, app)
-    return answer(message, context, app)
+    tasks = [task for task in _FAILED if f"{task}ins.config" in content]
+    is_masked = is_secure_aggregation(content)
+    reply = answer(message, context, app)
+    reason = str(reply.error.reason) if reply.has_error() else ""
+    if tasks and not is_masked and read_excess(reason):
+        return _reject(tasks[0], message, reason)
+    return reply
 
 
 def fetch_parameters(

@@ -36,6 +36,7 @@ from .storage import (
     save_breakdown,
     save_counts,
 )
+from .usage import Usage
 
 _ZERO_TOTALS = Totals()
 
@@ -45,7 +46,8 @@ class Ledger:
     """Communication cost of a run, by round, client, direction and purpose.
 
     Use `round` or `rounds` for the metrics of each round, and `summary` for the totals
-    and compression ratios of the run. `arrays` tells how each array was sent, and why.
+    and compression ratios of the run. `arrays` tells how each array was sent, and why,
+    and `usage` what each client has sent and received.
 
     Sizes are the measured sizes of the arrays in the messages, including fl-lowrank's
     headers. Metrics and config values count in `summary` and `compute_ratio`, and
@@ -67,6 +69,8 @@ class Ledger:
         Sums over all messages of a round, direction and purpose.
     clients : dict
         Keys of all clients that were sent a model.
+    by_client : Usage
+        The sums behind `usage`.
 
     Examples
     --------
@@ -85,6 +89,7 @@ class Ledger:
     errors: dict[int, tuple[float, int]] = field(default_factory=dict)
     totals: dict[Kind, Totals] = field(default_factory=dict)
     clients: dict[str, None] = field(default_factory=dict)
+    by_client: Usage = field(default_factory=Usage, init=False, repr=False)
     _breakdown: Breakdown = field(default_factory=Breakdown, init=False)
     #: Bytes sent and uncompressed bytes, of each direction.
     _sent: Counter[Direction] = field(default_factory=Counter, init=False, repr=False)
@@ -112,6 +117,7 @@ class Ledger:
         if entry.direction == "up":
             self._last[entry.client, entry.purpose] = len(self.entries)
         self.entries.append(entry)
+        self.by_client.add(entry)
         # A node may be asked for its parameters before it has told its client key.
         if entry.purpose == "train" or (entry.direction == "down" and entry.size_bytes):
             self.clients[entry.client] = None
@@ -133,7 +139,7 @@ class Ledger:
         """Return the totals as a state dict for a checkpoint."""
         tables = {name: getattr(self, name) for name in ROUND_TABLES}
         counts = save_counts(self.clients, self.totals, tables)
-        return counts | save_breakdown(self._breakdown)
+        return counts | save_breakdown(self._breakdown) | self.by_client.state_dict()
 
     @classmethod
     def resumed(cls, plain: Mapping[str, Any]) -> Ledger:
@@ -141,6 +147,7 @@ class Ledger:
         plain = upgrade_ledger(plain)
         ledger = cls(**load_counts(plain))
         ledger._breakdown = load_breakdown(plain)
+        ledger.by_client.load_state_dict(plain)
         return ledger
 
     def note(
@@ -345,6 +352,31 @@ class Ledger:
         """Return the metrics of every round, in order; see `round`."""
         return [self.round(r) for r in sorted({round_ for round_, _, _ in self.totals})]
 
+    def usage(self) -> list[dict[str, Any]]:
+        """Return the traffic of each client, including that before a resume.
+
+        A checkpoint of release 0.22 or earlier has no sums for each client, so a run
+        that resumes it counts from there.
+
+        Returns
+        -------
+        client : str
+            The client's key, such as ``"partition-3"``.
+        rounds : int
+            Number of rounds in which it was sent a message.
+        bytes_up, bytes_down : int
+            Bytes of the arrays that it has sent and received, for any purpose.
+        upload_limit, download_limit : int
+            Its limits in bytes per round; 0 if it has none.
+        largest_up, largest_down : int
+            Bytes of its largest round in each direction, without the exempt ones.
+        exempt_up, exempt_down : int
+            The part of its bytes that are whole models, which its limits do not cover.
+        socket_up, socket_down : int
+            Its estimated network traffic, including Flower's overhead.
+        """
+        return list(map(self.by_client.build_row, self.by_client.list_clients()))
+
     def arrays(self) -> list[dict[str, Any]]:
         """Return how each array was sent in each direction, and why; costliest first.
 
@@ -446,8 +478,13 @@ class Ledger:
         """Return one line with the traffic and the compression ratios of the run."""
         up, down = map(self.count_message_bytes, DIRECTIONS)
         if self.totals and not self.has_usable_reply():
-            return format_failed_summary(up[0], down[0])
-        return format_summary(up, down, self._estimate_network_traffic())
+            text = format_failed_summary(up[0], down[0])
+        else:
+            text = format_summary(up, down, self._estimate_network_traffic())
+        if limited := self.by_client.count_limited():
+            total = len(self.by_client.list_clients())
+            text += f". {limited} of {total} clients were limited in their bytes"
+        return text
 
     def _estimate_network_traffic(self) -> NetworkTraffic:
         others, envelopes = self._breakdown.without_entry, self._breakdown.envelopes

@@ -81,7 +81,7 @@ class Registrar:
         self._who = registry.who
         self._mod = mod
         self._key = key
-        self._asks = asks
+        self.asks = asks
         self._message_type = MessageType.TRAIN
         self._num_logged = 0
         self._has_warned = False
@@ -360,7 +360,7 @@ class Registrar:
         register the other nodes.
         """
         registry = self.registry
-        if not self._asks:
+        if not self.asks:
             self._skip_registration(grid, connected)
         if not all(map(registry.is_registered, connected)):
             registry.record_simulated(nodes_by_partition(grid, more_than=0))
@@ -376,7 +376,7 @@ class Registrar:
         """Accept nodes without registration, and log what their apps require."""
         if not is_deployed() and not needs_liveness_polling(grid):
             log(WARNING, _STILL_REGISTERS, self._who)
-            self._asks = True
+            self.asks = True
             return
         new = [node for node in connected if not self.registry.is_registered(node)]
         for node in new:

@@ -242,10 +242,22 @@ def _seeded_sampling(
     return nullcontext()
 
 
-def _list_barred_nodes(grid: Grid) -> set[int]:
-    if isinstance(grid, CompressedGrid):
-        return grid._run_state.registry.list_barred()
-    return set()
+def _list_resting_nodes(grid: Grid, *, has_begun: bool, is_stuck: bool) -> set[int]:
+    """Return the barred nodes, and those that have used up their byte limits.
+
+    Limits are per version, which ``has_begun`` with its first job. If the run
+    ``is_stuck``, only these nodes can complete the version.
+    """
+    if not isinstance(grid, CompressedGrid):
+        return set()
+    with grid._run.lock:
+        barred = grid._run_state.registry.list_barred()
+        limits, round_ = grid._run.outbox.limits, grid._counter.round
+        spent = limits.list_spent_nodes(round_) - barred if has_begun else set()
+        if spent and is_stuck:
+            limits.renew_limits(round_)
+            return barred
+    return barred | spent
 
 
 def run_versions(
@@ -276,6 +288,8 @@ def run_versions(
     last_version = max(plan.rounds_left(progress), default=progress.round)
     evaluation = _Evaluation(progress.round)  # clients skip the starting version
     num_jobs = 0  # training jobs; each is sampled from its own random stream
+    sampled_version: int | None = None  # of the last job
+    is_stuck = False  # whether the last pass has found no node to send anything to
 
     while progress.round < last_version or not evaluation.has_covered(progress.round):
         version = progress.round
@@ -293,10 +307,14 @@ def run_versions(
         for message in queues.queued:
             message.content = strategy.renewed(message.content, progress)
 
-        # Step 3: sample clients to train. Evaluating and barred nodes are not idle.
+        # Step 3: sample clients to train. Evaluating and resting nodes are not idle.
         evaluating = queues.nodes(MessageType.EVALUATE)
         evaluating |= {message.metadata.dst_node_id for message in messages}
-        strategy.evaluating = evaluating | _list_barred_nodes(plan.grid)
+        strategy.evaluating = evaluating | _list_resting_nodes(
+            plan.grid,
+            has_begun=sampled_version == version,
+            is_stuck=is_stuck and version < last_version,
+        )
         if version < last_version:
             with _seeded_sampling(plan.grid, "train", version + 1, num_jobs):
                 jobs = strategy.configure_train(
@@ -304,6 +322,8 @@ def run_versions(
                 )
             num_jobs += len(jobs)
             messages += jobs
+            sampled_version = version if jobs else sampled_version
+        is_stuck = not (messages or queues.queued or queues.in_flight)
         queues.send(messages)
 
         # Step 4: take the replies one by one, since any update may complete a version.

@@ -1,0 +1,97 @@
+"""Reads a device's byte limits, and refuses the messages that exceed them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from flwr.app import Message
+
+from fl_lowrank.errors import SettingError
+from fl_lowrank.flower.array_bytes import count_array_bytes
+from fl_lowrank.flower.internals import is_secure_aggregation
+from fl_lowrank.limits import (
+    DOWNLOAD_KEY,
+    UPLOAD_KEY,
+    Excess,
+    describe_excess,
+    parse_limit,
+)
+
+from .storage.base import NODE_KEY
+
+_PREFIX = "fl-lowrank-"
+_KEYS = UPLOAD_KEY, DOWNLOAD_KEY, NODE_KEY
+#: Why a message exceeds a limit, if it has no request.
+NOT_COMPRESSED = "the server has asked for no compression of this message"
+_NOT_REGISTERED = (
+    "the server does not know this limit, as with registration=False, and may send "
+    "whole models"
+)
+
+
+class Limits(NamedTuple):
+    """The bytes of arrays that a device may send and receive per round; 0 for any."""
+
+    upload: int = 0
+    download: int = 0
+
+    def apply_node_config(self, node_config: Mapping[str, object]) -> Limits:
+        """Return the smaller ones of these limits and those in a node config.
+
+        Raises
+        ------
+        SettingError
+            If a value is invalid, or a key may be a misspelled limit.
+        """
+        try:
+            for key in node_config:
+                if key.startswith(_PREFIX) and key not in _KEYS:
+                    msg = (
+                        f"expected one of the keys {', '.join(_KEYS)}, found "
+                        f"{key!r:.80}; correct or remove it"
+                    )
+                    raise SettingError(msg)
+            of_node = [parse_limit(key, node_config.get(key)) for key in _KEYS[:2]]
+        except SettingError as error:
+            raise SettingError(f"{Excess.INVALID}: {error}") from None
+        pairs = zip(self, of_node, strict=True)
+        return Limits(*(min(filter(None, pair), default=0) for pair in pairs))
+
+    def describe(self) -> dict[str, int]:
+        """Return what a registration says about the limits."""
+        limits = {UPLOAD_KEY: self.upload, DOWNLOAD_KEY: self.download}
+        return {key: limit for key, limit in limits.items() if limit}
+
+    def check_plain_message(self, message: Message) -> None:
+        """Raise `SettingError` if a message without a request is too large."""
+        if self.download and (size := count_array_bytes(message)) > self.download:
+            text = describe_excess("down", self.download, size, NOT_COMPRESSED)
+            raise SettingError(f"{Excess.TOO_LOW}: {text}")
+
+    def check_unregistered(self, model_bytes: int, *, is_masked: bool) -> None:
+        """Raise `SettingError` if a server that ignores the limits may exceed them."""
+        size = 2 * model_bytes  # for training and evaluation
+        if 0 < self.download < size:
+            text = describe_excess("down", self.download, size, _NOT_REGISTERED)
+            raise SettingError(f"{Excess.UNKNOWN}: {text}")
+        if is_masked:
+            self.check_upload(size, "a reply to secure aggregation cannot be cut")
+
+    def check_reply(self, reply: Message, cause: str, spent: int = 0) -> None:
+        """Raise `SettingError` if a reply is too large, after ``spent`` other bytes."""
+        if not self.upload or reply.has_error():
+            return
+        size = count_array_bytes(reply)
+        if "fitres.status" in reply.content and is_secure_aggregation(reply.content):
+            from fl_lowrank.legacy.masked import find_masked_tensors
+
+            size += sum(map(len, find_masked_tensors(reply.content) or ()))
+        self.check_upload(size, cause, spent)
+
+    def check_upload(self, size: int, cause: str, spent: int = 0) -> None:
+        """Do the same for a reply of which only the size is known."""
+        if self.upload and size > max(self.upload - spent, 0):
+            kind = Excess.TOO_LOW if size > self.upload else Excess.SPENT
+            text = describe_excess("up", self.upload, spent + size, cause)
+            raise SettingError(f"{kind}: {text}")

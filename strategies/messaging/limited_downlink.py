@@ -1,0 +1,189 @@
+"""Replaces a compressed model's message if it exceeds its client's download limit."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from fl_lowrank.downlink.client_record import ClientRecord
+from fl_lowrank.downlink.delivery import Encoding, Sender
+from fl_lowrank.downlink.delta import NotFiniteError
+from fl_lowrank.downlink.limited import Cutter, measure_lag
+from fl_lowrank.downlink.message import LINK_BYTES
+from fl_lowrank.downlink.routes import Route, record_route
+from fl_lowrank.downlink.server import Downlink
+from fl_lowrank.downlink.store import ZEROS, Reference
+from fl_lowrank.limits import MIN_BUDGET, fit_budget
+from fl_lowrank.plan.causes import Cause
+
+from .allowance import Allowance
+from .packing import ModelMessage, build_message
+
+#: A message leaves up to this share of its room for the header of the round's next one.
+_MAX_RESERVE = 0.25
+#: Training may go without a delta if the last one has had this share of the limit.
+_AMPLE_SHARE = 0.5
+#: Beyond this result of `measure_lag`, an evaluation would not show the global model.
+MAX_LAG = 1e9
+
+
+class _Candidate(NamedTuple):
+    """A message, and the client's record as it would be after it."""
+
+    encoding: Encoding
+    record: ClientRecord
+    message: ModelMessage
+
+
+@dataclass
+class LimitedRoute:
+    """Finds the message of one limited client, after its usual one was built.
+
+    Attributes
+    ----------
+    server, sender, client
+        The downlink, the encoder of the model, and the client's key.
+    before : ClientRecord
+        A copy of the client's record from before the usual message.
+    allowance : Allowance
+        Its results say whether the message may be sent.
+    trains : bool
+        Whether the client is to train, and not to evaluate.
+    """
+
+    server: Downlink
+    sender: Sender
+    client: str
+    before: ClientRecord
+    allowance: Allowance
+    trains: bool
+
+    def fit_message(self, route: Route, message: ModelMessage) -> ModelMessage:
+        """Return the usual message or a smaller one, and record what is sent."""
+        allowance, sender = self.allowance, self.sender
+        chosen = _Candidate(route.encoding, self.server.clients[self.client], message)
+        base = self._find_base()
+        if base is not None and self._holds_model(base, route):
+            smaller = self._build(route.encoding, omits_exact=True)
+            chosen = min(chosen, smaller, key=lambda c: c.message.size)
+        if chosen.message.size > allowance.room:
+            cutter = None if base is None else Cutter.start_from(sender, base)
+            if cutter is None or sender.cause is Cause.CLIENTS_FAILED:
+                allowance.is_exempt = True
+            elif allowance.may_cut:
+                chosen = self._cut_message(cutter, chosen)
+            else:
+                allowance.needed = chosen.message.size
+
+        reference = chosen.encoding.reference
+        if reference.is_cut and not (self.trains or chosen.encoding.rest):
+            self._measure_lag(reference)
+        if allowance.needed or allowance.error > MAX_LAG:  # nothing is sent
+            self.server.clients[self.client] = self.before
+            self.server.withdraw_message(self.client)
+            return message
+        if reference.exact_digest != sender.target.exact_digest:
+            # The client may get the reference's delta only now, with other arrays.
+            reference.exact_digest = 0
+        if chosen.message is not message:
+            self.server.clients[self.client] = chosen.record
+            self.server.record_encoding(self.client, chosen.encoding, sender)
+        return chosen.message
+
+    def _find_base(self) -> Reference | None:
+        """Return the client's reference; None if either side has none to build on."""
+        record = self.before
+        if record.held == ZEROS or record.pause > 0 or record.backoff.pause > 0:
+            return None
+        base = self.sender.store.references.get(record.sent)
+        return base if base is not None and base.arrays else None
+
+    def _holds_model(self, base: Reference, route: Route) -> bool:
+        """Return whether the client has confirmed a cut model with the exact arrays."""
+        target = self.sender.target
+        return (
+            route.encoding.reference is base
+            and route.start == base.id
+            and not route.continues
+            and base.exact_digest == target.exact_digest
+        )
+
+    def _build(self, encoding: Encoding, *, omits_exact: bool = False) -> _Candidate:
+        record = deepcopy(self.before)
+        route = record_route(self.sender, record, Route(encoding, record.held))
+        if omits_exact:
+            exact = self.sender.target.exact_fingerprints
+            route = route._replace(unchanged=frozenset(exact))
+        return _Candidate(encoding, record, build_message(self.sender, route))
+
+    def _cut_message(self, cutter: Cutter, usual: _Candidate) -> _Candidate:
+        """Return the unconfirmed deltas, and a new one in the room that they leave."""
+        allowance, record = self.allowance, self.before
+        store = self.sender.store
+        if store.find_path(record.held, record.sent) is None:
+            record.assume_held()
+        bare = self._build(Encoding(cutter.base))
+        begins_round = self.trains and allowance.room == allowance.limit
+        if bare.message.size > allowance.room and begins_round:
+            record.assume_held()  # or else no later message could ever fit
+            bare = self._build(Encoding(cutter.base))
+
+        overhead = bare.message.size + LINK_BYTES
+        room = allowance.room - overhead
+        room -= self._reserve_header(room)
+        try:
+            size, encoding = self._encode_delta(cutter, room)
+        except NotFiniteError:
+            allowance.needed = usual.message.size
+            return usual
+        if encoding is not None:
+            return self._build(encoding)
+
+        # Without a new delta, the client has to do with what it was sent before.
+        is_hopeless = overhead + size > allowance.limit and record.held == record.sent
+        if is_hopeless or bare.message.size > allowance.room or not cutter.base.arrays:
+            allowance.needed = min(overhead + size, usual.message.size)
+        elif not self.trains:
+            self._measure_lag(cutter.base)
+        return bare
+
+    def _reserve_header(self, room: int) -> int:
+        """Return the bytes to leave for a further message, which needs no delta."""
+        if self.allowance.room < self.allowance.limit:
+            return 0  # this is the further message
+        if self.trains and not self.sender.sends_evaluations:
+            return 0
+        target = self.sender.target
+        size = target.bound_overhead(with_exact=self.trains)
+        return size if size <= _MAX_RESERVE * room else 0
+
+    def _encode_delta(self, cutter: Cutter, room: int) -> tuple[int, Encoding | None]:
+        """Return the size of a delta, and its stored result if it fits."""
+        sender, allowance = self.sender, self.allowance
+        target, base = sender.target, cutter.base
+        if room < MIN_BUDGET and allowance.room < allowance.limit:
+            return MIN_BUDGET, None
+        shared = sender.codec.shared_compressor
+        asked = shared.asked_bytes(target.num_bytes) if shared else 0.0
+
+        # Clients with the same reference and limit share the result.
+        key = "cut", base.id, room, target.exact_digest
+        known = sender.delivery.encodings.get(key)
+        if known is not None and known.reference.link is not None:
+            return len(known.reference.link.source), known
+        size, (delta, data) = fit_budget(cutter.encode, room, room)
+        if size > room:
+            return size, None
+        allowance.usual = round(asked)
+        encoding = sender.delivery.encodings[key] = cutter.store_result(delta, data)
+        reference = encoding.reference
+        if reference.fingerprint != base.fingerprint:  # the client stores the message
+            reference.exact_digest = target.exact_digest
+        if allowance.room < _AMPLE_SHARE * allowance.limit:
+            reference.digest = ""
+        return size, encoding
+
+    def _measure_lag(self, reference: Reference) -> None:
+        held = self.sender.store.read(reference)
+        self.allowance.error = measure_lag(self.server, self.sender.target, held)

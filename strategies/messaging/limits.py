@@ -1,0 +1,263 @@
+"""Keeps each message within what its client's byte limits leave of the round.
+
+A client cuts its own updates, and `LimitedRoute` cuts the deltas of the model. What
+remains too large is not sent. If no later message could fit either, the client is no
+longer sampled.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from logging import INFO
+
+from flwr.app import Message
+
+from fl_lowrank.flower.array_bytes import count_array_bytes
+from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
+from fl_lowrank.limits import (
+    MIN_LIMIT,
+    STARVING_SHARE,
+    Excess,
+    describe_excess,
+    read_excess,
+)
+from fl_lowrank.plan.causes import Cause
+from fl_lowrank.plan.rules import Reason
+from fl_lowrank.wire.requests import Request
+
+from ..incoming.matching import NO_REQUEST, PendingRequest
+from ..ledger import Direction, MessageContext
+from ..ledger.usage import Traffic
+from .allowance import Allowance
+from .limited_downlink import MAX_LAG
+from .run_state import RunState
+
+#: The bytes of a masked integer: at the full width, and in Flower's own reply.
+_MASKED_BYTES, _PLAIN_MASKED_BYTES = 4, 8
+#: These keep single messages from being compressed, and later ones may fit.
+_PASSING = Reason.SEVERAL_MESSAGES, Cause.NOT_REGISTERED, Cause.BEFORE_RUN
+
+_BARRED = "{} is no longer sampled: {}"
+_NOT_SENT = "%s: a message was not sent: %s"
+_REFUSED = "%s: %s has refused a message: %s"
+_SECURE = "secure aggregation needs all of its masked integers and precise models"
+_MOMENTS = "moments=True adds the optimizer's moments to the usual message"
+_NO_DOWNLINK = "models are sent uncompressed, as with downlink=None"
+_LOSSLESS = "the model's lossless arrays, masks and headers leave no room for a delta"
+_NO_REQUEST = "the message cannot be compressed ({})"
+_SPENT = "earlier messages of the round have used it up"
+_LAGGING = (
+    "the download limit of {} has left its model too far from the global one, so its "
+    "evaluation would mislead; raise the limit, or evaluate on the server"
+)
+_EXEMPT = (
+    "%s: a whole model of %d bytes exceeds the %sload limit of %s, %d bytes per "
+    "round. It is exempt, since the client cannot take part without it, and "
+    "ledger.usage() counts it. initial_arrays= on the clients avoids the first one"
+)
+_STARVED = (
+    "%s: the %sload limit of %s, %d bytes per round, cuts its messages to less than a "
+    "fifth of their usual size, so accuracy will suffer; raise the limit if you can"
+)
+_RENEWED = (
+    "%s: all clients have used up their byte limits before the version is complete, so "
+    "they begin another round within it. To avoid that, lower buffer_size"
+)
+
+
+@dataclass(frozen=True)
+class LimitGuard:
+    """Applies the clients' limits; the ledger knows what each has spent.
+
+    It does nothing for a client without limits.
+    """
+
+    state: RunState
+
+    def _get_traffic(self, client: str, direction: Direction) -> Traffic:
+        return self.state.ledger.by_client.traffic[client, direction]
+
+    def _find_room(self, about: MessageContext, direction: Direction) -> int:
+        traffic = self._get_traffic(about.client, direction)
+        return max(traffic.limit - traffic.count_spent(about.round), 0)
+
+    def record_limits(self, about: MessageContext, node: int) -> None:
+        """Tell the ledger the limits of a client that is about to get a message."""
+        self._get_traffic(about.client, "up").limit = about.capabilities.upload_limit
+        down = self._get_traffic(about.client, "down")
+        down.limit = about.capabilities.download_limit
+        self.state.ledger.by_client.rename_client(f"node-{node}", about.client)
+
+    def grant(self, about: MessageContext) -> Allowance | None:
+        """Return what a client may be sent now; None without a download limit."""
+        if not (limit := about.capabilities.download_limit):
+            return None
+        may_cut = not self.state.advice.is_secure and self.state.moment_average is None
+        return Allowance(limit, self._find_room(about, "down"), may_cut)
+
+    def add_limits(self, request: Request, pending: PendingRequest) -> Request:
+        """Tell a limited client what its upload limit leaves for the reply."""
+        if not pending.capabilities.has_limits:
+            return request
+        recovery, up = self.state.recovery, self._get_traffic(pending.client, "up")
+        return replace(
+            request,
+            knows_limits=True,
+            spent_bytes=up.count_spent(pending.round) if up.limit else 0,
+            is_exempt=recovery.uncompressed and recovery.cause is Cause.CLIENTS_FAILED,
+        )
+
+    def check_message(
+        self, message: Message, pending: PendingRequest, allowance: Allowance | None
+    ) -> str | None:
+        """Return why a message must not be sent, and log that; None if it may be."""
+        if not pending.capabilities.has_limits:
+            return None
+        allowance = allowance or self.grant(pending)
+        if size := self._bound_upload(pending):
+            return self._refuse(message, pending, "up", size)
+        if allowance is None or allowance.is_exempt:
+            return None
+        size = allowance.needed or count_array_bytes(message)
+        if allowance.needed or size > allowance.room:
+            return self._refuse(message, pending, "down", size)
+        if allowance.error > MAX_LAG:
+            reason = _LAGGING.format(pending.client)
+            self.state.advice.warn_once(_NOT_SENT, reason, kind=_LAGGING)
+            return reason
+        if allowance.limit < STARVING_SHARE * allowance.usual:
+            self.warn_of_starving(pending, "down")
+        return None
+
+    def check_other_message(self, message: Message, round_: int) -> str | None:
+        """Do the same for a message that is sent as it is, such as a query."""
+        node, registry = message.metadata.dst_node_id, self.state.registry
+        capabilities = registry.capabilities(node)
+        if not capabilities.download_limit:
+            return None
+        client = registry.client_key(node)
+        about = MessageContext(client, round_, "evaluate", capabilities=capabilities)
+        self.record_limits(about, node)
+        if (size := count_array_bytes(message)) <= self._find_room(about, "down"):
+            return None
+        cause = _NO_REQUEST.format(Reason.OTHER_MESSAGE)
+        return self._warn_of_excess(about, "down", size, cause)
+
+    def _bound_upload(self, pending: PendingRequest) -> int:
+        """Return the size of a training reply that is sure not to fit; otherwise 0."""
+        if pending.purpose != "train" or not pending.capabilities.upload_limit:
+            return 0
+        model, has_request = pending.sent, pending.request is not NO_REQUEST
+        if self.state.advice.is_secure:
+            width = _MASKED_BYTES if has_request else _PLAIN_MASKED_BYTES
+            sizes = (NPY_HEADER_BYTES + width * t.numel for t in model.layout.values())
+            size = NPY_HEADER_BYTES + sum(sizes)
+        elif not has_request:
+            size = model.num_bytes
+        else:
+            size = 0 if pending.request.is_exempt else MIN_LIMIT
+        return size if size > self._find_room(pending, "up") else 0
+
+    def _refuse(
+        self, message: Message, pending: PendingRequest, direction: Direction, size: int
+    ) -> str:
+        """Explain an excess, and bar the client if its later messages have it too."""
+        limit = self._get_traffic(pending.client, direction).limit
+        if pending.purpose == "train":
+            self._get_traffic(pending.client, direction).blocked = pending.round
+        if size <= limit:
+            return self._warn_of_excess(pending, direction, size, _SPENT)
+        cause = self._find_cause(pending)
+        if pending.bypass in _PASSING:
+            return self._warn_of_excess(pending, direction, size, cause)
+        text = describe_excess(direction, limit, size, cause)
+        reason = _BARRED.format(pending.client, text)
+        self.state.registry.bar(message.metadata.dst_node_id, reason)
+        return reason
+
+    def _find_cause(self, pending: PendingRequest) -> str:
+        state = self.state
+        if state.advice.is_secure:
+            return _SECURE
+        if pending.request is NO_REQUEST:
+            assert pending.bypass is not None
+            why = pending.bypass
+            return _NO_REQUEST.format(why.reason if isinstance(why, Cause) else why)
+        if not state.downlink.compresses:
+            return _NO_DOWNLINK
+        return _LOSSLESS if state.moment_average is None else _MOMENTS
+
+    def _warn_of_excess(
+        self, about: MessageContext, direction: Direction, size: int, cause: str
+    ) -> str:
+        traffic = self._get_traffic(about.client, direction)
+        size += traffic.count_spent(about.round)
+        text = describe_excess(direction, traffic.limit, size, cause)
+        reason = f"{about.client}: {text}"
+        self.state.advice.warn_once(_NOT_SENT, reason, kind=direction + cause)
+        return reason
+
+    def record_message(self, client: str, allowance: Allowance | None) -> None:
+        """Exempt the message that the ledger has just counted, if it is a whole model."""
+        size = self.state.ledger.entries[-1].size_bytes
+        if allowance is not None and size > allowance.room:
+            self._exempt(client, "down", size)
+
+    def record_reply(self, pending: PendingRequest) -> None:
+        """Do the same for a reply in a fallback, or to ``get_parameters``."""
+        if not (limit := pending.capabilities.upload_limit):
+            return
+        size = self.state.ledger.entries[-1].size_bytes
+        is_whole = pending.request.is_exempt or pending.bypass is Reason.OTHER_MESSAGE
+        if is_whole and size > limit:
+            self._exempt(pending.client, "up", size)
+
+    def _exempt(self, client: str, direction: Direction, size: int) -> None:
+        traffic = self._get_traffic(client, direction)
+        traffic.exempt += size
+        traffic.spent -= size
+        details = size, direction, client, traffic.limit
+        self.state.advice.warn_once(_EXEMPT, *details, level=INFO)
+
+    def record_refusal(self, pending: PendingRequest, node: int, reason: str) -> None:
+        """React to a client's refusal, if one of its limits has caused it."""
+        if (excess := read_excess(reason)) is None:
+            return
+        kind, text = excess
+        state = self.state
+        trains = pending.purpose == "train"
+        if trains:
+            self._get_traffic(pending.client, "up").blocked = pending.round
+        if kind is Excess.UNKNOWN and state.registrar.asks:
+            state.registry.distrust_registrations(node)
+        elif kind in (Excess.INVALID, Excess.UNKNOWN) or (
+            kind is Excess.TOO_LOW and trains and pending.bypass not in _PASSING
+        ):
+            state.registry.bar(node, _BARRED.format(pending.client, text))
+        else:
+            state.advice.warn_once(_REFUSED, pending.client, text, kind=kind)
+
+    def warn_of_starving(self, about: MessageContext, direction: Direction) -> None:
+        """Warn once that a limit is low enough to cost accuracy."""
+        limit = self._get_traffic(about.client, direction).limit
+        self.state.advice.warn_once(_STARVED, direction, about.client, limit)
+
+    def list_spent_nodes(self, round_: int) -> set[int]:
+        """Return the nodes that have trained in a round, and have no room for more."""
+        spent = set[str]()
+        for (client, _), traffic in self.state.ledger.by_client.traffic.items():
+            has_used_most = 0 < traffic.limit < 2 * traffic.count_spent(round_)
+            if traffic.blocked == round_ or (
+                has_used_most and traffic.trained == round_
+            ):
+                spent.add(client)
+        owners = (self.state.clients.get_entry(client).owner for client in spent)
+        return {node for node in owners if node is not None}
+
+    def renew_limits(self, round_: int) -> None:
+        """Give all clients their full limits again, since a round cannot end."""
+        self.state.advice.warn_once(_RENEWED)
+        for traffic in self.state.ledger.by_client.traffic.values():
+            traffic.blocked = -1
+            if traffic.round == round_:
+                traffic.begin_round(round_)

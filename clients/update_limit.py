@@ -82,7 +82,7 @@ def encode_within_limits(
 
     size, (budget, (reply, next_state)) = fit_budget(encode_with, room, room - overhead)
     limits.check_upload(min(size, usual_size), _LOSSLESS, request.spent_bytes)
-    state[_OVERHEAD_KEY] = torch.tensor(room - budget)
+    state[_OVERHEAD_KEY] = torch.tensor([room - budget], dtype=torch.float64)
     is_starved = limits.upload < STARVING_SHARE * usual_size
     return replace(reply, is_starved=is_starved), replace(next_state, state=state)
 

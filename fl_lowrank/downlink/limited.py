@@ -12,11 +12,14 @@ from ..compressors import Budget
 from ..model.codec import ModelCodec
 from ..plan.downlink import Plans, apply_findings
 from ..plan.rules import ArrayPlan, Mode, Reason
+from ..plan.values import compute_squared_norm
 from ..types import Tensors
 from .delivery import Encoding, Sender
+from .delta import difference
 from .encoder import Delta
 from .precision import Precision
 from .store import History, Reference
+from .target import Projections, Target
 
 #: A small array is exact because that adds little to a usual message. In a cut one,
 #: that holds only up to so many entries.
@@ -93,9 +96,13 @@ class Cutter:
         return Encoding(result, b"", delta.plans)
 
 
-def measure_lag(server, target, held) -> float:
-    from ..plan.values import compute_squared_norm as sq
+def measure_lag(target: Target, held: Tensors, first: Projections) -> float:
+    """Return a client's squared error, relative to the model's way from ``first``.
 
-    e = sq((target.tensors[n] - held[n]).numpy() for n in held)
-    server.last = e
-    return e
+    The model's norm would be no measure: most of it is the initial model, and an error
+    of a thousandth of it can be all that training has achieved.
+    """
+    changes = difference(target.tensors, held, target.lossy)
+    error = compute_squared_norm(x.numpy() for x in changes.values())
+    way = sum(target.measure_moves(first).values())
+    return error / way if way > 0.0 else math.inf if error > 0.0 else 0.0

@@ -7,28 +7,36 @@ from dataclasses import dataclass
 
 @dataclass
 class Allowance:
-    """`LimitGuard` sets the first three fields, and the downlink the others.
+    """`LimitGuard` sets the first four fields, and the downlink the others.
 
     Attributes
     ----------
-    limit, room : int
-        The client's download limit, and what is left of it in this round.
+    limit, spent : int
+        The client's download limit, and the part of it that this round has used.
     may_cut : bool
         Whether a smaller delta may replace the usual one.
+    envelope : int
+        The bytes that the legacy API adds to the arrays, for the request.
     is_exempt : bool
         Whether the message holds a whole model, to which the limit does not apply.
     needed : int
         The size of the smallest possible message, if that exceeds the room.
     usual : int
         The size that the settings aim at, if the limit has cut the delta.
-    error : float
+    lag : float
         See `measure_lag`; 0 unless the client is to evaluate a model that was cut.
     """
 
     limit: int
-    room: int
+    spent: int
     may_cut: bool
+    envelope: int = 0
     is_exempt: bool = False
     needed: int = 0
     usual: int = 0
-    error: float = 0.0
+    lag: float = 0.0
+
+    @property
+    def room(self) -> int:
+        """The most bytes that the message's arrays may have."""
+        return self.limit - self.spent - self.envelope

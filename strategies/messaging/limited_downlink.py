@@ -22,10 +22,10 @@ from .packing import ModelMessage, build_message
 
 #: A message leaves up to this share of its room for the header of the round's next one.
 _MAX_RESERVE = 0.25
-#: Training may go without a delta if the last one has had this share of the limit.
+#: A delta with less than this share of the limit is too poor a model for training.
 _AMPLE_SHARE = 0.5
 #: Beyond this result of `measure_lag`, an evaluation would not show the global model.
-MAX_LAG = 1e9
+MAX_LAG = 0.1
 
 
 class _Candidate(NamedTuple):
@@ -79,7 +79,7 @@ class LimitedRoute:
         reference = chosen.encoding.reference
         if reference.is_cut and not (self.trains or chosen.encoding.rest):
             self._measure_lag(reference)
-        if allowance.needed or allowance.error > MAX_LAG:  # nothing is sent
+        if allowance.needed or allowance.lag > MAX_LAG:  # nothing is sent
             self.server.clients[self.client] = self.before
             self.server.withdraw_message(self.client)
             return message
@@ -124,8 +124,7 @@ class LimitedRoute:
         if store.find_path(record.held, record.sent) is None:
             record.assume_held()
         bare = self._build(Encoding(cutter.base))
-        begins_round = self.trains and allowance.room == allowance.limit
-        if bare.message.size > allowance.room and begins_round:
+        if bare.message.size > allowance.room and self.trains and not allowance.spent:
             record.assume_held()  # or else no later message could ever fit
             bare = self._build(Encoding(cutter.base))
 
@@ -141,7 +140,8 @@ class LimitedRoute:
             return self._build(encoding)
 
         # Without a new delta, the client has to do with what it was sent before.
-        is_hopeless = overhead + size > allowance.limit and record.held == record.sent
+        exceeds_limit = overhead + size > allowance.room + allowance.spent
+        is_hopeless = exceeds_limit and record.held == record.sent
         if is_hopeless or bare.message.size > allowance.room or not cutter.base.arrays:
             allowance.needed = min(overhead + size, usual.message.size)
         elif not self.trains:
@@ -150,19 +150,19 @@ class LimitedRoute:
 
     def _reserve_header(self, room: int) -> int:
         """Return the bytes to leave for a further message, which needs no delta."""
-        if self.allowance.room < self.allowance.limit:
+        if self.allowance.spent:
             return 0  # this is the further message
         if self.trains and not self.sender.sends_evaluations:
             return 0
         target = self.sender.target
-        size = target.bound_overhead(with_exact=self.trains)
+        size = self.allowance.envelope + target.bound_overhead(with_exact=self.trains)
         return size if size <= _MAX_RESERVE * room else 0
 
     def _encode_delta(self, cutter: Cutter, room: int) -> tuple[int, Encoding | None]:
         """Return the size of a delta, and its stored result if it fits."""
         sender, allowance = self.sender, self.allowance
         target, base = sender.target, cutter.base
-        if room < MIN_BUDGET and allowance.room < allowance.limit:
+        if room < MIN_BUDGET and allowance.spent:
             return MIN_BUDGET, None
         shared = sender.codec.shared_compressor
         asked = shared.asked_bytes(target.num_bytes) if shared else 0.0
@@ -180,10 +180,11 @@ class LimitedRoute:
         reference = encoding.reference
         if reference.fingerprint != base.fingerprint:  # the client stores the message
             reference.exact_digest = target.exact_digest
-        if allowance.room < _AMPLE_SHARE * allowance.limit:
+        if allowance.spent > _AMPLE_SHARE * allowance.limit:
             reference.digest = ""
         return size, encoding
 
     def _measure_lag(self, reference: Reference) -> None:
         held = self.sender.store.read(reference)
-        self.allowance.error = measure_lag(self.server, self.sender.target, held)
+        first = self.server.activity.first
+        self.allowance.lag = measure_lag(self.sender.target, held, first)

@@ -93,7 +93,8 @@ class LimitGuard:
         if not (limit := about.capabilities.download_limit):
             return None
         may_cut = not self.state.advice.is_secure and self.state.moment_average is None
-        return Allowance(limit, self._find_room(about, "down"), may_cut)
+        spent = self._get_traffic(about.client, "down").count_spent(about.round)
+        return Allowance(limit, spent, may_cut)
 
     def add_limits(self, request: Request, pending: PendingRequest) -> Request:
         """Tell a limited client what its upload limit leaves for the reply."""
@@ -120,8 +121,8 @@ class LimitGuard:
             return None
         size = allowance.needed or count_array_bytes(message)
         if allowance.needed or size > allowance.room:
-            return self._refuse(message, pending, "down", size)
-        if allowance.error > MAX_LAG:
+            return self._refuse(message, pending, "down", size + allowance.envelope)
+        if allowance.lag > MAX_LAG:
             reason = _LAGGING.format(pending.client)
             self.state.advice.warn_once(_NOT_SENT, reason, kind=_LAGGING)
             return reason
@@ -198,10 +199,14 @@ class LimitGuard:
         return reason
 
     def record_message(self, client: str, allowance: Allowance | None) -> None:
-        """Exempt the message that the ledger has just counted, if it is a whole model."""
+        """Charge or exempt the message that the ledger has just counted."""
+        if allowance is None:
+            return
         size = self.state.ledger.entries[-1].size_bytes
-        if allowance is not None and size > allowance.room:
+        if size > allowance.room:  # only a whole model has passed `check_message`
             self._exempt(client, "down", size)
+        else:
+            self._get_traffic(client, "down").spent += allowance.envelope
 
     def record_reply(self, pending: PendingRequest) -> None:
         """Do the same for a reply in a fallback, or to ``get_parameters``."""

@@ -31,6 +31,8 @@ class Traffic:
         The most that any round before it has spent.
     trained, blocked : int
         The last round with a message of training, and the last without room for one.
+    training : int
+        The bytes of training that have counted for the limit in the round ``trained``.
     num_rounds : int
         The number of rounds with a message.
     """
@@ -44,11 +46,19 @@ class Traffic:
     largest: int = 0
     trained: int = -1
     blocked: int = -1
+    training: int = 0
     num_rounds: int = 0
 
     def count_spent(self, round_: int) -> int:
         """Return the bytes that count for the limit in a round that has not ended."""
         return self.spent if round_ == self.round else 0
+
+    def exempt_entry(self, entry: Entry) -> None:
+        """Record that the limit does not cover the message that was added last."""
+        self.exempt += entry.size_bytes
+        self.spent -= entry.size_bytes
+        if entry.purpose == "train":
+            self.training -= entry.size_bytes
 
     def begin_round(self, round_: int) -> None:
         """Let further bytes count for another round."""
@@ -71,7 +81,8 @@ class Usage:
         if entry.round != traffic.round:
             traffic.begin_round(entry.round)
         if entry.purpose == "train":
-            traffic.trained = entry.round
+            earlier = traffic.training if traffic.trained == entry.round else 0
+            traffic.trained, traffic.training = entry.round, earlier + entry.size_bytes
         traffic.total += entry.size_bytes
         traffic.spent += entry.size_bytes
         self.traffic[entry.client, "up"].socket += entry.socket_up

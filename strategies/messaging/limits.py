@@ -77,9 +77,19 @@ class LimitGuard:
     def _get_traffic(self, client: str, direction: Direction) -> Traffic:
         return self.state.ledger.by_client.traffic[client, direction]
 
-    def _find_room(self, about: MessageContext, direction: Direction) -> int:
+    def _count_spent(self, about: MessageContext, direction: Direction) -> int:
+        """Return what has been used of a limit before a message or its reply."""
         traffic = self._get_traffic(about.client, direction)
-        return max(traffic.limit - traffic.count_spent(about.round), 0)
+        spent = traffic.count_spent(about.round) if traffic.limit else 0
+        # In asynchronous training, the next round has begun when a version is evaluated.
+        overlaps = self.state.in_flight.is_asynchronous and about.purpose == "evaluate"
+        if overlaps and traffic.limit and traffic.trained == about.round - 1:
+            return spent + traffic.training
+        return spent
+
+    def _find_room(self, about: MessageContext, direction: Direction) -> int:
+        limit = self._get_traffic(about.client, direction).limit
+        return max(limit - self._count_spent(about, direction), 0)
 
     def record_limits(self, about: MessageContext, node: int) -> None:
         """Tell the ledger the limits of a client that is about to get a message."""
@@ -93,18 +103,17 @@ class LimitGuard:
         if not (limit := about.capabilities.download_limit):
             return None
         may_cut = not self.state.advice.is_secure and self.state.moment_average is None
-        spent = self._get_traffic(about.client, "down").count_spent(about.round)
-        return Allowance(limit, spent, may_cut)
+        return Allowance(limit, self._count_spent(about, "down"), may_cut)
 
     def add_limits(self, request: Request, pending: PendingRequest) -> Request:
         """Tell a limited client what its upload limit leaves for the reply."""
         if not pending.capabilities.has_limits:
             return request
-        recovery, up = self.state.recovery, self._get_traffic(pending.client, "up")
+        recovery = self.state.recovery
         return replace(
             request,
             knows_limits=True,
-            spent_bytes=up.count_spent(pending.round) if up.limit else 0,
+            spent_bytes=self._count_spent(pending, "up"),
             is_exempt=recovery.uncompressed and recovery.cause is Cause.CLIENTS_FAILED,
         )
 
@@ -192,7 +201,7 @@ class LimitGuard:
         self, about: MessageContext, direction: Direction, size: int, cause: str
     ) -> str:
         traffic = self._get_traffic(about.client, direction)
-        size += traffic.count_spent(about.round)
+        size += self._count_spent(about, direction)
         text = describe_excess(direction, traffic.limit, size, cause)
         reason = f"{about.client}: {text}"
         self.state.advice.warn_once(_NOT_SENT, reason, kind=direction + cause)
@@ -219,8 +228,7 @@ class LimitGuard:
 
     def _exempt(self, client: str, direction: Direction, size: int) -> None:
         traffic = self._get_traffic(client, direction)
-        traffic.exempt += size
-        traffic.spent -= size
+        traffic.exempt_entry(self.state.ledger.entries[-1])
         details = size, direction, client, traffic.limit
         self.state.advice.warn_once(_EXEMPT, *details, level=INFO)
 

@@ -77,7 +77,8 @@ class LimitedRoute:
                 allowance.needed = chosen.message.size
 
         reference = chosen.encoding.reference
-        if reference.is_cut and not (self.trains or chosen.encoding.rest):
+        is_usable = not (self.trains or allowance.needed or chosen.encoding.rest)
+        if reference.is_cut and is_usable:
             self._measure_lag(reference)
         if allowance.needed or allowance.lag > MAX_LAG:  # nothing is sent
             self.server.clients[self.client] = self.before

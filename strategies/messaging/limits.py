@@ -81,7 +81,7 @@ class LimitGuard:
         """Return what has been used of a limit before a message or its reply."""
         traffic = self._get_traffic(about.client, direction)
         spent = traffic.count_spent(about.round) if traffic.limit else 0
-        # In asynchronous training, the next round has begun when a version is evaluated.
+        # An asynchronous loop evaluates a version when the next round has begun.
         overlaps = self.state.in_flight.is_asynchronous and about.purpose == "evaluate"
         if overlaps and traffic.limit and traffic.trained == about.round - 1:
             return spent + traffic.training
@@ -128,13 +128,13 @@ class LimitGuard:
             return self._refuse(message, pending, "up", size)
         if allowance is None or allowance.is_exempt:
             return None
-        size = allowance.needed or count_array_bytes(message)
-        if allowance.needed or size > allowance.room:
-            return self._refuse(message, pending, "down", size + allowance.envelope)
         if allowance.lag > MAX_LAG:
             reason = _LAGGING.format(pending.client)
             self.state.advice.warn_once(_NOT_SENT, reason, kind=_LAGGING)
             return reason
+        size = allowance.needed or count_array_bytes(message)
+        if allowance.needed or size > allowance.room:
+            return self._refuse(message, pending, "down", size + allowance.envelope)
         if allowance.limit < STARVING_SHARE * allowance.usual:
             self.warn_of_starving(pending, "down")
         return None

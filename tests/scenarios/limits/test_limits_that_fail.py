@@ -39,8 +39,14 @@ def read_sufficient_limit(text):
 
 @pytest.mark.parametrize(
     ("value", "expected"),
-    [(20000, 20000), (2e4, 20000), ("20kB", 20000), ("20 KiB", 20480)]
-    + [("1.5MB", 1_500_000), (None, 0)],
+    [
+        (20000, 20000),
+        (2e4, 20000),
+        ("20kB", 20000),
+        ("20 KiB", 20480),
+        ("1.5MB", 1_500_000),
+        (None, 0),
+    ],
 )
 def test_a_limit_may_have_a_unit(value, expected):
     assert parse_limit("limit", value) == expected

@@ -35,6 +35,8 @@ class Traffic:
         The bytes of training that have counted for the limit in the round ``trained``.
     num_rounds : int
         The number of rounds with a message.
+    is_starved : bool
+        Whether the limit has cut the last update or delta below `STARVING_SHARE`.
     """
 
     limit: int = 0
@@ -48,6 +50,7 @@ class Traffic:
     blocked: int = -1
     training: int = 0
     num_rounds: int = 0
+    is_starved: bool = False
 
     def count_spent(self, round_: int) -> int:
         """Return the bytes that count for the limit in a round that has not ended."""

@@ -22,7 +22,7 @@ class Allowance:
     needed : int
         The size of the smallest possible message, if that exceeds the room.
     usual : int
-        The size that the settings aim at, if the limit has cut the delta.
+        The size of a new delta without a limit; 0 if the message has none.
     lag : float
         See `measure_lag`; 0 unless the client is to evaluate a model that was cut.
     """

@@ -25,7 +25,7 @@ _MAX_RESERVE = 0.25
 #: A delta with less than this share of the limit is too poor a model for training.
 _AMPLE_SHARE = 0.5
 #: Beyond this result of `measure_lag`, an evaluation would not show the global model.
-MAX_LAG = 0.1
+MAX_LAG = 0.03
 
 
 class _Candidate(NamedTuple):
@@ -77,6 +77,8 @@ class LimitedRoute:
                 allowance.needed = chosen.message.size
 
         reference = chosen.encoding.reference
+        if reference is not base and not (reference.is_cut or allowance.is_exempt):
+            allowance.usual = chosen.message.size
         is_usable = not (self.trains or allowance.needed or chosen.encoding.rest)
         if reference.is_cut and is_usable:
             self._measure_lag(reference)
@@ -138,6 +140,7 @@ class LimitedRoute:
             allowance.needed = usual.message.size
             return usual
         if encoding is not None:
+            allowance.usual = self._estimate_usual_size()
             return self._build(encoding)
 
         # Without a new delta, the client has to do with what it was sent before.
@@ -148,6 +151,21 @@ class LimitedRoute:
         elif not self.trains:
             self._measure_lag(cutter.base)
         return bare
+
+    def _estimate_usual_size(self) -> int:
+        """Return the size of this model's delta for a client that does not lag."""
+        sender = self.sender
+        references = sender.store.references
+        results = (references.get(id_) for id_ in sender.delivery.created)
+        sizes = [
+            len(result.link.source)
+            for result in results
+            if result and result.link and not result.changes_layout
+            if result.parent in references and not references[result.parent].is_cut
+        ]
+        shared = sender.codec.shared_compressor
+        asked = shared.asked_bytes(sender.target.num_bytes) if shared else 0.0
+        return min(sizes, default=round(asked))
 
     def _reserve_header(self, room: int) -> int:
         """Return the bytes to leave for a further message, which needs no delta."""
@@ -165,8 +183,6 @@ class LimitedRoute:
         target, base = sender.target, cutter.base
         if room < MIN_BUDGET and allowance.spent:
             return MIN_BUDGET, None
-        shared = sender.codec.shared_compressor
-        asked = shared.asked_bytes(target.num_bytes) if shared else 0.0
 
         # Clients with the same reference and limit share the result.
         key = "cut", base.id, room, target.exact_digest
@@ -176,7 +192,6 @@ class LimitedRoute:
         size, (delta, data) = fit_budget(cutter.encode, room, room)
         if size > room:
             return size, None
-        allowance.usual = round(asked)
         encoding = sender.delivery.encodings[key] = cutter.store_result(delta, data)
         reference = encoding.reference
         if reference.fingerprint != base.fingerprint:  # the client stores the message

@@ -21,6 +21,7 @@ from fl_lowrank.limits import (
     describe_excess,
     read_excess,
 )
+from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import Request
@@ -28,6 +29,7 @@ from fl_lowrank.wire.requests import Request
 from ..incoming.matching import NO_REQUEST, PendingRequest
 from ..ledger import Direction, MessageContext
 from ..ledger.usage import Traffic
+from ..reporting.starving import warn_of_starving
 from .allowance import Allowance
 from .limited_downlink import MAX_LAG
 from .run_state import RunState
@@ -36,6 +38,8 @@ from .run_state import RunState
 _MASKED_BYTES, _PLAIN_MASKED_BYTES = 4, 8
 #: These keep single messages from being compressed, and later ones may fit.
 _PASSING = Reason.SEVERAL_MESSAGES, Cause.NOT_REGISTERED, Cause.BEFORE_RUN
+#: The default error targets relax during so many rounds.
+_FIRST_ROUNDS = 20
 
 _BARRED = "{} is no longer sampled: {}"
 _NOT_SENT = "%s: a message was not sent: %s"
@@ -54,10 +58,6 @@ _EXEMPT = (
     "%s: a whole model of %d bytes exceeds the %sload limit of %s, %d bytes per "
     "round. It is exempt, since the client cannot take part without it, and "
     "ledger.usage() counts it. initial_arrays= on the clients avoids the first one"
-)
-_STARVED = (
-    "%s: the %sload limit of %s, %d bytes per round, cuts its messages to less than a "
-    "fifth of their usual size, so accuracy will suffer; raise the limit if you can"
 )
 _RENEWED = (
     "%s: all clients have used up their byte limits before the version is complete, so "
@@ -135,8 +135,9 @@ class LimitGuard:
         size = allowance.needed or count_array_bytes(message)
         if allowance.needed or size > allowance.room:
             return self._refuse(message, pending, "down", size + allowance.envelope)
-        if allowance.limit < STARVING_SHARE * allowance.usual:
-            self.warn_of_starving(pending, "down")
+        if allowance.usual:
+            is_starved = allowance.limit < STARVING_SHARE * allowance.usual
+            self.record_cut(pending, "down", is_starved=is_starved)
         return None
 
     def check_other_message(self, message: Message, round_: int) -> str | None:
@@ -250,10 +251,23 @@ class LimitGuard:
         else:
             state.advice.warn_once(_REFUSED, pending.client, text, kind=kind)
 
-    def warn_of_starving(self, about: MessageContext, direction: Direction) -> None:
-        """Warn once that a limit is low enough to cost accuracy."""
-        limit = self._get_traffic(about.client, direction).limit
-        self.state.advice.warn_once(_STARVED, direction, about.client, limit)
+    def record_cut(
+        self, pending: PendingRequest, direction: Direction, *, is_starved: bool
+    ) -> None:
+        """Record how far a limit has cut a message, and warn if that will last.
+
+        An error target enlarges the messages of the first rounds. For a limit that may
+        suffice later, the warning therefore waits for a later round, or the summary.
+        """
+        traffic = self._get_traffic(pending.client, direction)
+        traffic.is_starved = is_starved
+        if not is_starved:
+            return
+        shared = ModelCodec(pending.request.codec).shared_compressor
+        asked = shared.asked_bytes(pending.sent.num_bytes) if shared else 0.0
+        may_suffice = 0.0 < STARVING_SHARE * asked <= traffic.limit
+        if pending.round > _FIRST_ROUNDS or not may_suffice:
+            warn_of_starving(self.state.advice, self.state.ledger.by_client)
 
     def list_spent_nodes(self, round_: int) -> set[int]:
         """Return the nodes that have trained in a round, and have no room for more."""

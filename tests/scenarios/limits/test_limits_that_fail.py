@@ -29,7 +29,8 @@ from tests.support.limited_fleet import (
 
 def read_bar(caplog):
     """Return the server's only warning about the limited client."""
-    (text,) = (t for t in caplog.messages if re.match(r"Compressed.*: .* sampled", t))
+    own = (text for text in caplog.messages if text.startswith("Compressed"))
+    (text,) = (text for text in own if "no longer sampled" in text)
     return text
 
 

@@ -7,7 +7,7 @@ import logging
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
-from flwr.serverapp.strategy import FedAdam, FedAvg
+from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
 from fl_lowrank.strategies import CompressedGrid, FedBuff
@@ -53,9 +53,10 @@ def test_each_round_is_within_the_limits(front_end, evaluates):
     [
         {"uplink": "topk(0.3)"},
         {"uplink": "b*: identity(); *: qsgd(levels=64)"},
-        {"uplink": "identity()", "downlink": "identity()"},
+        {"uplink": "identity()", "downlink": True},
+        {"downlink": "identity()"},
         {"uplink": "budget(bytes=5000)", "downlink": "budget(bytes=5000)"},
-        {"feedback": "ef21"},
+        {"feedback": "ef21", "memory": "per-node"},
         {"preset": "precise"},
         {"replays": True},
     ],
@@ -69,7 +70,14 @@ def test_the_limits_hold_with_other_settings(settings):
 
 def test_the_limits_hold_when_the_model_changes_its_dtype():
     fleet = Fleet()
-    fleet.run(inner=FedAdam(eta=0.01))
+
+    class Widening(FedAvg):
+        def aggregate_train(self, *args):
+            arrays, metrics = super().aggregate_train(*args)
+            wide = {name: x.numpy().astype("f8") for name, x in arrays.items()}
+            return to_record(wide), metrics
+
+    fleet.run(5, "CompressedGrid", inner=Widening())
     assert fleet.models[5]["w0"].dtype == np.float64
     check_limits(fleet, 5)
 
@@ -106,7 +114,7 @@ def test_a_limit_that_never_binds_changes_nothing(front_end):
 def test_a_cut_delta_reaches_no_other_client():
     free, limited = Fleet({}), Fleet({DOWNLOAD_KEY: 600})
     free.run(1)
-    limited.run(1, uplink="auto")
+    limited.run(1)
     assert limited.sizes["down", 0] == free.sizes["down", 0]
 
 
@@ -121,8 +129,10 @@ def test_the_residual_delivers_what_the_upload_limit_leaves_out():
     fleet.run(40, inner=inner, uplink="waterfill(nmse=0.01)", downlink=None)
     moved = {name: x - fleet.model[name] for name, x in fleet.models[40].items()}
     first = {name: x - fleet.model[name] for name, x in fleet.models[1].items()}
+    assert np.mean(first["w0"] == 0.0) > 0.5
     mean = {name: x / 40 for name, x in moved.items()}
-    assert measure_distance(mean, step) < 0.3 * measure_distance(first, step)
+    assert np.mean(np.sign(mean["w0"]) == np.sign(step["w0"])) > 0.8
+    assert measure_distance(mean, step) < measure_distance(first, step) / 2
 
 
 @pytest.mark.parametrize(("limit", "steps_ahead"), [(LIMIT, False), ("1MB", True)])
@@ -181,7 +191,7 @@ def test_repeated_deltas_count_for_the_limit(fault, evaluates):
 
 def test_running_statistics_arrive_exactly_and_only_once_in_a_round():
     fleet = Fleet({DOWNLOAD_KEY: 5000}, model=draw_model(channels=350))
-    fleet.run(12, uplink="auto")
+    fleet.run(12)
     assert max(fleet.sum_rounds("down", skip=1).values()) <= 5000
     assert len(fleet.received["train", 2]) == 12
     for purpose, lag in ("train", 1), ("evaluate", 0):

@@ -1,0 +1,20 @@
+"""Warns of a byte limit that is low enough to cost accuracy."""
+
+from __future__ import annotations
+
+from ..ledger.usage import Usage
+from .advice import Advice
+
+_STARVED = (
+    "%s: the %sload limit of %s, %d bytes per round, cuts its messages to less than a "
+    "fifth of their usual size, so accuracy will suffer; raise the limit if you can"
+)
+
+
+def warn_of_starving(advice: Advice, usage: Usage) -> None:
+    """Warn once in a run, if a limit has cut a client's last message that far."""
+    if advice.has_logged(_STARVED):
+        return
+    for (client, direction), traffic in usage.traffic.items():
+        if traffic.is_starved and traffic.limit:
+            advice.warn_once(_STARVED, direction, client, traffic.limit)

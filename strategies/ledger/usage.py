@@ -37,6 +37,9 @@ class Traffic:
         The number of rounds with a message.
     is_starved : bool
         Whether the limit has cut the last update or delta below `STARVING_SHARE`.
+    evaluated, streak : int
+        The last round in which the client was sampled to evaluate, and the number of
+        such rounds in a row.
     """
 
     limit: int = 0
@@ -51,6 +54,8 @@ class Traffic:
     training: int = 0
     num_rounds: int = 0
     is_starved: bool = False
+    evaluated: int = -1
+    streak: int = 0
 
     def count_spent(self, round_: int) -> int:
         """Return the bytes that count for the limit in a round that has not ended."""
@@ -62,6 +67,12 @@ class Traffic:
         self.spent -= entry.size_bytes
         if entry.purpose == "train":
             self.training -= entry.size_bytes
+
+    def record_evaluation(self, round_: int) -> None:
+        """Record that the client was sampled to evaluate, even if nothing was sent."""
+        if round_ != self.evaluated:
+            self.streak = self.streak + 1 if round_ == self.evaluated + 1 else 1
+            self.evaluated = round_
 
     def begin_round(self, round_: int) -> None:
         """Let further bytes count for another round."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass
 class Allowance:
-    """`LimitGuard` sets the first four fields, and the downlink the others.
+    """`LimitGuard` sets the first five fields, and the downlink the others.
 
     Attributes
     ----------
@@ -15,6 +15,8 @@ class Allowance:
         The client's download limit, and the part of it that this round has used.
     may_cut : bool
         Whether a smaller delta may replace the usual one.
+    expects_evaluation : bool
+        Whether the client will probably be sampled to evaluate the next model.
     envelope : int
         The bytes that the legacy API adds to the arrays, for the request.
     is_exempt : bool
@@ -24,12 +26,14 @@ class Allowance:
     usual : int
         The size of a new delta without a limit; 0 if the message has none.
     lag : float
-        See `measure_lag`; 0 unless the client is to evaluate a model that was cut.
+        See `measure_lag`, for a client that is to evaluate a model that was cut.
+        Infinite if the client cannot be sent this model at all.
     """
 
     limit: int
     spent: int
     may_cut: bool
+    expects_evaluation: bool
     envelope: int = 0
     is_exempt: bool = False
     needed: int = 0

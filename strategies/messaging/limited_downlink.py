@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from copy import deepcopy
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -16,16 +17,19 @@ from fl_lowrank.downlink.server import Downlink
 from fl_lowrank.downlink.store import ZEROS, Reference
 from fl_lowrank.limits import MIN_BUDGET, fit_budget
 from fl_lowrank.plan.causes import Cause
+from fl_lowrank.types import Tensors
 
 from .allowance import Allowance
 from .packing import ModelMessage, build_message
 
-#: A message leaves up to this share of its room for the header of the round's next one.
-_MAX_RESERVE = 0.25
-#: A delta with less than this share of the limit is too poor a model for training.
-_AMPLE_SHARE = 0.5
 #: Beyond this result of `measure_lag`, an evaluation would not show the global model.
+#: On Fashion-MNIST, accuracies differ by under 2 points below it, and by 4 at 0.06.
 MAX_LAG = 0.03
+#: An evaluation needs a delta of this share of the limit. The last round's model is
+#: close by its norm, but its accuracy on a client's classes differs by up to 4 points.
+_MIN_EVALUATION_SHARE = 0.2
+#: The training after an evaluation needs no delta if that had this share of the limit.
+_AMPLE_SHARE = 0.5
 
 
 class _Candidate(NamedTuple):
@@ -80,8 +84,8 @@ class LimitedRoute:
         if reference is not base and not (reference.is_cut or allowance.is_exempt):
             allowance.usual = chosen.message.size
         is_usable = not (self.trains or allowance.needed or chosen.encoding.rest)
-        if reference.is_cut and is_usable:
-            self._measure_lag(reference)
+        if reference.is_cut and reference.arrays and is_usable and not allowance.lag:
+            allowance.lag = self._measure_lag(sender.store.read(reference))
         if allowance.needed or allowance.lag > MAX_LAG:  # nothing is sent
             self.server.clients[self.client] = self.before
             self.server.withdraw_message(self.client)
@@ -133,23 +137,28 @@ class LimitedRoute:
 
         overhead = bare.message.size + LINK_BYTES
         room = allowance.room - overhead
-        room -= self._reserve_header(room)
+        is_too_little = room < _MIN_EVALUATION_SHARE * allowance.limit
+        size, encoding = MIN_BUDGET, None
         try:
-            size, encoding = self._encode_delta(cutter, room)
-        except NotFiniteError:
-            allowance.needed = usual.message.size
+            room -= self._reserve_for_next(cutter, room)
+            if self.trains or not (allowance.spent and is_too_little):
+                size, encoding = self._encode_delta(cutter, room)
+        except NotFiniteError:  # as after diverged training, which may pass
+            allowance.lag = math.inf
             return usual
         if encoding is not None:
             allowance.usual = self._estimate_usual_size()
             return self._build(encoding)
 
-        # Without a new delta, the client has to do with what it was sent before.
+        # Without a new delta, a client may only train on what it was sent before.
         exceeds_limit = overhead + size > allowance.room + allowance.spent
-        is_hopeless = exceeds_limit and record.held == record.sent
-        if is_hopeless or bare.message.size > allowance.room or not cutter.base.arrays:
+        if exceeds_limit and record.held == record.sent:
             allowance.needed = min(overhead + size, usual.message.size)
-        elif not self.trains:
-            self._measure_lag(cutter.base)
+        elif (
+            not (self.trains and cutter.base.arrays)
+            or bare.message.size > allowance.room
+        ):
+            allowance.lag = math.inf
         return bare
 
     def _estimate_usual_size(self) -> int:
@@ -167,15 +176,22 @@ class LimitedRoute:
         asked = shared.asked_bytes(sender.target.num_bytes) if shared else 0.0
         return min(sizes, default=round(asked))
 
-    def _reserve_header(self, room: int) -> int:
-        """Return the bytes to leave for a further message, which needs no delta."""
-        if self.allowance.spent:
-            return 0  # this is the further message
-        if self.trains and not self.sender.sends_evaluations:
+    def _reserve_for_next(self, cutter: Cutter, room: int) -> int:
+        """Return the bytes that a delta leaves for the round's next message.
+
+        Ideally an evaluation carries the delta, and the next training reuses its model.
+        Training gives way to that once the client is close enough to evaluate.
+        """
+        allowance, target = self.allowance, self.sender.target
+        if allowance.spent:
             return 0
-        target = self.sender.target
-        size = self.allowance.envelope + target.bound_overhead(with_exact=self.trains)
-        return size if size <= _MAX_RESERVE * room else 0
+        if not self.trains:  # an asynchronous loop trains in the same round
+            size = allowance.envelope + target.bound_overhead(with_exact=False)
+        elif allowance.expects_evaluation and self._measure_lag(cutter.held) <= MAX_LAG:
+            size = math.ceil(_AMPLE_SHARE * allowance.limit)
+        else:
+            size = 0
+        return size if room - size >= 2 * MIN_BUDGET else 0
 
     def _encode_delta(self, cutter: Cutter, room: int) -> tuple[int, Encoding | None]:
         """Return the size of a delta, and its stored result if it fits."""
@@ -200,7 +216,5 @@ class LimitedRoute:
             reference.digest = ""
         return size, encoding
 
-    def _measure_lag(self, reference: Reference) -> None:
-        held = self.sender.store.read(reference)
-        first = self.server.activity.first
-        self.allowance.lag = measure_lag(self.sender.target, held, first)
+    def _measure_lag(self, held: Tensors) -> float:
+        return measure_lag(self.sender.target, held, self.server.activity.first)

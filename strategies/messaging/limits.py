@@ -40,6 +40,8 @@ _MASKED_BYTES, _PLAIN_MASKED_BYTES = 4, 8
 _PASSING = Reason.SEVERAL_MESSAGES, Cause.NOT_REGISTERED, Cause.BEFORE_RUN
 #: The default error targets relax during so many rounds.
 _FIRST_ROUNDS = 20
+#: A client that was sampled to evaluate in so many rounds in a row will be again.
+_MIN_STREAK = 3
 
 _BARRED = "{} is no longer sampled: {}"
 _NOT_SENT = "%s: a message was not sent: %s"
@@ -53,6 +55,10 @@ _SPENT = "earlier messages of the round have used it up"
 _LAGGING = (
     "the download limit of {} has left its model too far from the global one, so its "
     "evaluation would mislead; raise the limit, or evaluate on the server"
+)
+_NO_DELTA = (
+    "the download limit of {} leaves no room for a delta in this round, or the model "
+    "is not finite; send a limited client one model to train in each round"
 )
 _EXEMPT = (
     "%s: a whole model of %d bytes exceeds the %sload limit of %s, %d bytes per "
@@ -103,7 +109,9 @@ class LimitGuard:
         if not (limit := about.capabilities.download_limit):
             return None
         may_cut = not self.state.advice.is_secure and self.state.moment_average is None
-        return Allowance(limit, self._count_spent(about, "down"), may_cut)
+        down = self._get_traffic(about.client, "down")
+        is_regular = down.streak >= _MIN_STREAK and down.evaluated >= about.round - 1
+        return Allowance(limit, self._count_spent(about, "down"), may_cut, is_regular)
 
     def add_limits(self, request: Request, pending: PendingRequest) -> Request:
         """Tell a limited client what its upload limit leaves for the reply."""
@@ -124,13 +132,19 @@ class LimitGuard:
         if not pending.capabilities.has_limits:
             return None
         allowance = allowance or self.grant(pending)
+        if pending.purpose == "evaluate":
+            self._get_traffic(pending.client, "down").record_evaluation(pending.round)
         if size := self._bound_upload(pending):
             return self._refuse(message, pending, "up", size)
         if allowance is None or allowance.is_exempt:
             return None
         if allowance.lag > MAX_LAG:
-            reason = _LAGGING.format(pending.client)
-            self.state.advice.warn_once(_NOT_SENT, reason, kind=_LAGGING)
+            text = _LAGGING
+            if pending.purpose == "train":
+                text = _NO_DELTA
+                self._get_traffic(pending.client, "down").blocked = pending.round
+            reason = text.format(pending.client)
+            self.state.advice.warn_once(_NOT_SENT, reason, kind=text)
             return reason
         size = allowance.needed or count_array_bytes(message)
         if allowance.needed or size > allowance.room:

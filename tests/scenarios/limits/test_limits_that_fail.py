@@ -168,11 +168,10 @@ def test_a_large_simulation_finds_a_limit_that_its_representatives_lack():
     def limit_one_site(message, context, call_next):
         if context.node_config["partition-id"] == 1:
             context.node_config[DOWNLOAD_KEY] = LIMIT
-        return call_next(message, context)
+        return Fleet.measure(fleet, message, context, call_next)
 
-    app = fleet.build_app()
-    app._mods.insert(0, limit_one_site)
-    grid = LoopbackGrid(app, MAX_ASKED_NODES + 1)
+    fleet.measure = limit_one_site
+    grid = LoopbackGrid(fleet.build_app(), MAX_ASKED_NODES + 1)
 
     class FirstThree(FedAvg):
         def configure_train(self, *args):

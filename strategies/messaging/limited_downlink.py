@@ -23,8 +23,8 @@ from .allowance import Allowance
 from .packing import ModelMessage, build_message
 
 #: Beyond this result of `measure_lag`, an evaluation would not show the global model.
-#: On Fashion-MNIST, accuracies differ by under 2 points below it, and by 4 at 0.06.
-MAX_LAG = 0.03
+#: On Fashion-MNIST, accuracies differ by under 1 point below it, and by 2.4 at 0.03.
+MAX_LAG = 0.02
 #: An evaluation needs a delta of this share of the limit. The last round's model is
 #: close by its norm, but its accuracy on a client's classes differs by up to 4 points.
 _MIN_EVALUATION_SHARE = 0.2

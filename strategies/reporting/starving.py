@@ -7,7 +7,7 @@ from .advice import Advice
 
 _STARVED = (
     "%s: the %sload limit of %s, %d bytes per round, cuts its messages to less than a "
-    "fifth of their usual size, so accuracy will suffer; raise the limit if you can"
+    "fifth of their usual size, so accuracy may suffer; raise the limit if you can"
 )
 
 

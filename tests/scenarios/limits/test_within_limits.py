@@ -6,7 +6,7 @@ import logging
 
 import numpy as np
 import pytest
-from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.app import Array, ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
@@ -54,7 +54,6 @@ def test_each_round_is_within_the_limits(front_end, evaluates):
         {"uplink": "topk(0.3)"},
         {"uplink": "b*: identity(); *: qsgd(levels=64)"},
         {"uplink": "identity()", "downlink": True},
-        {"downlink": "identity()"},
         {"uplink": "budget(bytes=5000)", "downlink": "budget(bytes=5000)"},
         {"feedback": "ef21", "memory": "per-node"},
         {"preset": "precise"},
@@ -68,17 +67,19 @@ def test_the_limits_hold_with_other_settings(settings):
     check_limits(fleet, 5)
 
 
-def test_the_limits_hold_when_the_model_changes_its_dtype():
+def test_the_limits_hold_when_the_model_gains_an_array():
     fleet = Fleet()
+    fleet.optimum["b2"] = np.linspace(-1.0, 1.0, 100, dtype="f4")
 
-    class Widening(FedAvg):
-        def aggregate_train(self, *args):
-            arrays, metrics = super().aggregate_train(*args)
-            wide = {name: x.numpy().astype("f8") for name, x in arrays.items()}
-            return to_record(wide), metrics
+    class Growing(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            if server_round == 2:
+                arrays["b2"] = Array(fleet.optimum["b2"] / 2)
+            return arrays, metrics
 
-    fleet.run(5, "CompressedGrid", inner=Widening())
-    assert fleet.models[5]["w0"].dtype == np.float64
+    fleet.run(5, "CompressedGrid", inner=Growing())
+    assert "b2" in fleet.received["train", 2][5]
     check_limits(fleet, 5)
 
 

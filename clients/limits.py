@@ -8,8 +8,7 @@ from typing import NamedTuple
 from flwr.app import Message
 
 from fl_lowrank.errors import SettingError
-from fl_lowrank.flower.array_bytes import count_array_bytes
-from fl_lowrank.flower.internals import is_secure_aggregation
+from fl_lowrank.flower.internals import count_array_bytes, is_secure_aggregation
 from fl_lowrank.limits import (
     DOWNLOAD_KEY,
     UPLOAD_KEY,

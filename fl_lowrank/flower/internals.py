@@ -174,6 +174,12 @@ def is_secure_aggregation(content: RecordDict) -> bool:
     return any(key.startswith("secagg") for key in content)
 
 
+def count_array_bytes(message: Message) -> int:
+    """Return the serialized size of a message's arrays, which a byte limit covers."""
+    records = message.content.array_records.values() if message.has_content() else ()
+    return sum(len(array.data) for record in records for array in record.values())
+
+
 def set_metadata(message: Message, **fields: object) -> None:
     """Set read-only metadata, as Flower's grids do when they send a message.
 

@@ -2,5 +2,14 @@
 
 from .counting import Ledger
 from .rows import Direction, Entry, MessageContext, Purpose
+from .usage import Traffic, Usage
 
-__all__ = ["Direction", "Entry", "Ledger", "MessageContext", "Purpose"]
+__all__ = [
+    "Direction",
+    "Entry",
+    "Ledger",
+    "MessageContext",
+    "Purpose",
+    "Traffic",
+    "Usage",
+]

@@ -12,8 +12,8 @@ from logging import INFO
 
 from flwr.app import Message
 
-from fl_lowrank.flower.array_bytes import count_array_bytes
 from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
+from fl_lowrank.flower.internals import count_array_bytes
 from fl_lowrank.limits import (
     MIN_LIMIT,
     STARVING_SHARE,
@@ -27,8 +27,7 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest
-from ..ledger import Direction, MessageContext
-from ..ledger.usage import Traffic
+from ..ledger import Direction, MessageContext, Traffic
 from ..reporting.starving import warn_of_starving
 from .allowance import Allowance
 from .limited_downlink import MAX_LAG

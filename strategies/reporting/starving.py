@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..ledger.usage import Usage
+from ..ledger import Usage
 from .advice import Advice
 
 _STARVED = (

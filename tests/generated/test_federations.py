@@ -16,6 +16,7 @@ from tests.generated.drawing import (
     draw_troubled_apps,
 )
 from tests.generated.faults import FAULTS, insert_fault
+from tests.generated.process import observe_app
 from tests.generated.rules import (
     APPS_BY_CHECK,
     APPS_BY_RULE,
@@ -141,6 +142,12 @@ def test_apps_recover_from_their_own_troubles(kind: str) -> None:
     assert tally.checks["recovery"]["savings"]
 
 
+def test_an_update_that_could_overflow_reaches_its_rule() -> None:
+    mishaps = (Mishap("huge update", 2, 0),)
+    record = observe_app(App((ArraySpec((72, 64)),), mishaps=mishaps, seed=2))
+    assert "huge" in {row["reason"] for row in record.ledger.arrays()}
+
+
 def test_the_inserted_faults_still_fit_the_code() -> None:
     for fault in FAULTS:
         assert fault["new"] in insert_fault(fault)
@@ -150,4 +157,4 @@ def test_every_array_rule_has_a_sample() -> None:
     rules = list(Reason)
     array_rules = rules[: rules.index(Reason.DEFAULT) + 1]
     # The rule for pruned arrays applies only between different releases.
-    assert {*APPS_BY_RULE, "pruned"} == set(map(str, array_rules))
+    assert {*APPS_BY_RULE, "huge", "pruned"} == set(map(str, array_rules))

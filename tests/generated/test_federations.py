@@ -143,8 +143,9 @@ def test_apps_recover_from_their_own_troubles(kind: str) -> None:
 
 
 def test_an_update_that_could_overflow_reaches_its_rule() -> None:
-    mishaps = (Mishap("huge update", 2, 0),)
-    record = observe_app(App((ArraySpec((72, 64)),), mishaps=mishaps, seed=2))
+    mishaps = Mishap("huge update", 2, 0), Mishap("huge update", 2, 1)
+    app = App((ArraySpec((72, 64)),), num_rounds=2, mishaps=mishaps, seed=2)
+    record = observe_app(app)
     assert "huge" in {row["reason"] for row in record.ledger.arrays()}
 
 

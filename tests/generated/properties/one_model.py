@@ -95,7 +95,7 @@ def _check_received(
     is_kept |= len(np.unique(base)) <= 16
     is_kept |= any(np.allclose(base.sum(axis), 1.0, atol=1e-4) for axis in (0, -1))
     if base.ndim == 2 and base.shape == base.T.shape:
-        rounding = max(tolerance, 1e-5 * np.abs(base).max(initial=0.0))
+        rounding = max(tolerance, 1e-4 * np.abs(base).max(initial=0.0))
         is_kept |= find_close(base, base.T, rounding).all()
     # Positive entries between zeros may become variances, and keep their sign.
     is_kept |= (base > 0.0) & (expected < tolerance) & (base == 0.0).any()

@@ -31,7 +31,7 @@ from tests.deployment.federation import Federation, bundle_app
 _MESSAGE_ENDPOINTS = {
     *("pull-object", "confirm-message-received", "push-messages", "push-object")
 }
-_APP = Path(__file__).parent / "apps" / "sockets_app.py"
+APP = Path(__file__).parent / "apps" / "sockets_app.py"
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ def _deploy(cases: Sequence[Case], folder: Path, trip_seconds: float) -> list[Ex
         processes = find_processes(federation.link.mark, *programs)
         with ProcessMonitor(processes) as monitor:
             config = {"cases": str(asked)}
-            federation.start_run(bundle_app(folder / "app", _APP, config), config)
+            federation.start_run(bundle_app(folder / "app", APP, config), config)
             status = federation.wait_for_end()
     if status != "finished:completed":
         raise RuntimeError(federation.read_log())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar
@@ -20,6 +21,7 @@ from fl_lowrank.defaults import (
     resolve_downlink_setting,
     selects_default_downlink,
 )
+from fl_lowrank.limits import parse_limit
 from fl_lowrank.parsing import names, values
 from fl_lowrank.parsing.rules import resolve_auto
 from fl_lowrank.parsing.scheduled import parse_scheduled
@@ -28,7 +30,7 @@ from fl_lowrank.schedules import Cosine
 from .common.devices import DEVICES
 from .data import DATASETS, LOCAL, NATURAL, PARTITIONS, Partitioning
 from .data.custom import FORMS, LOADING_ADVICE, LOCAL_TABLE_ERROR
-from .data.partition import HELD_OUT_FRACTION
+from .data.partition import HALVES, HELD_OUT_FRACTION
 from .errors import SimulationError
 from .local.augmentation import AUGMENT_HELP, AUGMENTATIONS
 from .local.training import OPTIMIZERS, PRECISIONS
@@ -40,12 +42,16 @@ from .task import TaskSettings
 PROJECT_FOLDER = Path(__file__).resolve().parent.parent
 #: The keys that may name the user's own file or module.
 SOURCE_KEYS = ("dataset", "model", "strategy")
-#: The keys that apps and result folders of release 0.16 lack, with its behavior.
+LIMIT_KEYS = ("upload-limit", "download-limit")
+NO_LIMIT = "none"
+#: The keys that apps and result folders of earlier releases lack, with their behavior.
 ADDED_KEYS = {
     "held-out": 0.1,
     "weight-decay": 0.0,
     "augment": "none",
     "proximal-mu": 0.01,
+    **dict.fromkeys(LIMIT_KEYS, NO_LIMIT),
+    "limited-fraction": 1.0,
 }
 #: No number in the run config may exceed this, unless its option sets another limit.
 option = functools.partial(options.option, most=1e9)
@@ -79,6 +85,10 @@ def _spec_string(text: str) -> str:
 @functools.cache
 def _feedback(text: str) -> str:
     return str(feedback.named(text))
+
+
+def _limit(key: str, text: str) -> str:
+    return NO_LIMIT if values.is_none(text) else str(parse_limit(key, text))
 
 
 def _path(text: str) -> str:
@@ -119,9 +129,10 @@ class Settings(TaskSettings):
     partition: str = option(
         "dirichlet",
         "How the data is partitioned among the clients; natural gives each client the "
-        "samples of one owner, such as a speaker. With local, each node of a "
-        "deployment trains on its own dataset.",
-        choices=(*PARTITIONS, NATURAL, LOCAL),
+        "samples of one owner, such as a speaker, and halves gives each half of the "
+        "clients its own half of the classes. With local, each node of a deployment "
+        "trains on its own dataset.",
+        choices=(*PARTITIONS, HALVES, NATURAL, LOCAL),
     )
     alpha: float = option(
         0.5,
@@ -240,6 +251,25 @@ class Settings(TaskSettings):
         "averaged uncompressed every few rounds (periodic), or averaged with "
         "compression (compressed).",
         choices=("reset", "local", "float32", "periodic", "compressed"),
+    )
+    upload_limit: str = option(
+        NO_LIMIT,
+        "The most bytes of arrays that a limited client sends per round, such as 20000 "
+        "or 20kB.",
+        read=functools.partial(_limit, "upload-limit"),
+    )
+    download_limit: str = option(
+        NO_LIMIT,
+        "The most bytes of arrays that a limited client receives per round, for "
+        "training and evaluation together. Its first model is exempt.",
+        read=functools.partial(_limit, "download-limit"),
+    )
+    limited_fraction: float = option(
+        1.0,
+        "Fraction of the clients that have the limits, rounded up; they are those with "
+        "the lowest partition IDs.",
+        least=0,
+        most=1,
     )
     strategy: str = option(
         "fedavg",
@@ -382,6 +412,20 @@ class Settings(TaskSettings):
             self.classes_per_client,
             self.seed,
         )
+
+    @property
+    def limits(self) -> tuple[int, int]:
+        """A limited client's upload and download limit; 0 for none."""
+        if self.uplink == "none" or self.decentralised:
+            return 0, 0
+        texts = self.upload_limit, self.download_limit
+        upload, download = (0 if text == NO_LIMIT else int(text) for text in texts)
+        return upload, download
+
+    def count_limited(self, num_clients: int) -> int:
+        """Return the number of clients that have the limits."""
+        # Without rounding, 0.28 * 25 would exceed 7.
+        return math.ceil(round(self.limited_fraction * num_clients, 6))
 
     def evaluates_after(self, server_round: int) -> bool:
         """Return whether the global model is evaluated after a round.

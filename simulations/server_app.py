@@ -29,7 +29,7 @@ from .messages.connecting import wait_for_clients
 from .messages.task_messages import TaskGrid
 from .messages.task_spec import TaskSpec
 from .server.ignored_settings import find_ignored_settings
-from .server.partition_log import describe_data
+from .server.partition_log import describe_data, list_limited_classes
 from .server.preflight import check_task, decide_task
 from .server.rounds import RoundRecorder, StoredProgress
 from .server.server_data import hash_server_data, load_server_data, with_original_form
@@ -104,7 +104,8 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     innermost = unwrap_grid(grid)
     clock = innermost if isinstance(innermost, TimedGrid) else None
     test_set = data.to_form(data.test_x, spec.form), data.test_y
-    rounds = RoundRecorder(model, test_set, strategy, folder, settings, clock)
+    limited = list_limited_classes(settings, statistics)
+    rounds = RoundRecorder(model, test_set, strategy, folder, settings, clock, limited)
     if done is not None:
         rounds.resume_from(done)
     if is_deployed() and is_source(settings.strategy):

@@ -56,8 +56,13 @@ def main(grid: Grid, context: Context) -> None:
         # Stop a longer run early, because a single-round run is sent uncompressed.
         last = case["num_rounds"]
         strategy.start(grid, model, last + 1, should_stop=partial(_is_last, last))
-        sizes_counted = _exchange_in(strategy.ledger)
-        found.append({"span": (begin, strategy.replied_at), "ledger": sizes_counted})
+        found.append(
+            {
+                "span": (begin, strategy.replied_at),
+                "ledger": _exchange_in(strategy.ledger),
+                "array_bytes": sum(e.size_bytes for e in strategy.ledger.entries),
+            }
+        )
     Path(str(context.run_config["out"])).write_text(json.dumps(found), "utf-8")
 
 

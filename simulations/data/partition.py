@@ -124,6 +124,8 @@ PARTITIONS: dict[str, Callable[[Partitioning, Indices], Partitioner]] = {
 }
 #: The partitioners that choose the clients' sizes themselves, and ignore `size_skew`.
 WITH_OWN_SIZES = ("dirichlet-by-class", "shards")
+#: The first half of the clients has the first half of the classes, in equal parts.
+HALVES = "halves"
 #: The partition with one client per owner in the dataset.
 NATURAL = "natural"
 #: No partitioning: each node of a deployment has a training set of its own.
@@ -189,12 +191,14 @@ def _compute_partition(how: Partitioning, num_clients: int) -> Partition:
     rng = np.random.default_rng((how.seed, num_clients))
     if how.scheme == NATURAL:
         return Partition(_by_owner(how.dataset, data.owners, num_clients, rng))
-    make = choose(PARTITIONS, how.scheme, "partition")
     # The labels of a text are characters, so the owners serve as labels here.
     classes = data.owners if how.dataset in TEXTS else data.train_y
     assert classes is not None
     # The Dirichlet partitioner fails if a class between others has no training sample.
     _, labels = np.unique(classes.numpy(), return_inverse=True)
+    if how.scheme == HALVES:
+        return Partition(_split_halves(labels, num_clients, rng))
+    make = choose(PARTITIONS, how.scheme, "partition")
     sizes = power_law_sizes(len(labels), num_clients, how.size_skew, rng)
     # Partitioners split a dataset in its stored order, so shuffle it first.
     order = rng.permutation(len(labels))
@@ -215,6 +219,26 @@ def _compute_partition(how: Partitioning, num_clients: int) -> Partition:
             f"than {MIN_PARTITION_SIZE}: use fewer clients or more train-samples."
         )
     return Partition(tuple(parts), num_retries)
+
+
+def _split_halves(
+    labels: Indices, num_clients: int, rng: np.random.Generator
+) -> tuple[Indices, ...]:
+    """Divide each half of the classes at random among one half of the clients."""
+    is_first = labels <= labels.max() // 2
+    halves = (is_first, (num_clients + 1) // 2), (~is_first, num_clients // 2)
+    if any(not 0 < count * MIN_PARTITION_SIZE <= mask.sum() for mask, count in halves):
+        raise SimulationError(
+            f"partition {HALVES!r}: expected at least 2 clients with "
+            f"{MIN_PARTITION_SIZE} samples each, found {num_clients} for halves of "
+            f"{is_first.sum()} and {(~is_first).sum()} samples: change the number of "
+            "clients, or use more train-samples."
+        )
+    return tuple(
+        part
+        for mask, count in halves
+        for part in np.array_split(rng.permutation(np.flatnonzero(mask)), count)
+    )
 
 
 def _list_seeds(how: Partitioning) -> list[int]:

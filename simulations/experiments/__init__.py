@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from .device_limits import DEVICE_LIMITS
 from .digits import DIGITS, DIGITS_COMPARE
 from .experiment import Experiment, Run
 from .families import FAMILIES, FAMILIES_LONG
@@ -23,6 +24,7 @@ EXPERIMENTS = {
     "families": FAMILIES,
     "families-long": FAMILIES_LONG,
     "tradeoff": TRADEOFF,
+    "device-limits": DEVICE_LIMITS,
     "niid-bench": NIID_BENCH,
     "cifar": CIFAR,
     "fashion": FASHION,

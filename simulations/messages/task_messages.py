@@ -9,6 +9,7 @@ from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.serverapp import Grid
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.clients.limits import Limits
 from fl_lowrank.flower.internals import ClientAppCallable, is_deployed, log
 from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
@@ -16,6 +17,7 @@ from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from ..config import Settings
 from ..data import load_unconverted
 from ..data.custom import CONVERTED
+from .connecting import PartitionInfo
 from .task_spec import TaskSpec
 
 _SPEC_KEY = "task-spec"
@@ -62,6 +64,9 @@ class TaskMod(CompressionMod):
 
     A mod that follows `CompressionMod` would run too late for both. With a mod before
     it, each array of a reply would need its own HTTP request.
+
+    It also applies the byte limits of the run config, since a simulation cannot set a
+    node's config.
     """
 
     def __call__(
@@ -76,6 +81,15 @@ class TaskMod(CompressionMod):
             return super().__call__(message, context, call_next)
         finally:
             context.state.pop(_SPEC_KEY, None)
+
+    def _read_limits(self, context: Context) -> Limits:
+        settings = Settings.from_run_config(context.run_config)
+        limits = Limits()
+        if any(settings.limits):
+            place = PartitionInfo.of(context)
+            if place.partition < settings.count_limited(place.num_partitions):
+                limits = Limits(*settings.limits)
+        return limits.apply_node_config(context.node_config)
 
 
 def read_spec(settings: Settings, context: Context) -> TaskSpec:

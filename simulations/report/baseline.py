@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from ..config import ADDED_KEYS
+from ..config import ADDED_KEYS, LIMIT_KEYS
 from ..storage.results import DURATION_SETTINGS, RunFolder, changed_settings
 from .summary import Summary, read_summary
 
@@ -27,6 +27,8 @@ COMPRESSION_SETTINGS = {
     "initial-model",
     "max-norm",
     "evict-after",
+    *LIMIT_KEYS,
+    "limited-fraction",
 }
 
 

@@ -20,11 +20,13 @@ from fl_lowrank.parsing import command
 from ..common.command import run_command
 from ..common.console import create_console
 from ..errors import SimulationError
+from ..storage.results import LIMITED
 from .array_report import array_table
 from .baseline import SOURCE, baseline_of
 from .differences import Difference, find_baseline, subtract_baseline
 from .figures import write_figure, write_picture, write_traffic
 from .graph_report import draw, graph_table
+from .limits_figure import write_limits_figure
 from .notes import notes
 from .overhead import estimate_network_ratio
 from .own_names import rename_rows
@@ -117,8 +119,8 @@ def _report_federated(
 ) -> None:
     rows = [*summaries, baseline] if baseline else summaries
     target = _choose_target(rows, level)
-    tables = _training_table(rows, target), _balanced_table(rows), _paired_table(rows)
-    for table in filter(None, tables):
+    tables = _training_table(rows, target), _balanced_table(rows), _limited_table(rows)
+    for table in filter(None, (*tables, _paired_table(rows))):
         console.print(table)
         console.print()
     console.print(_communication_table(rows))
@@ -139,6 +141,9 @@ def _report_federated(
         if paths := write_tradeoff(root, rows):
             names = ", ".join(path.name for path in paths)
             console.print(Text(f"The differences against the uplink's bytes: {names}."))
+    with _skip_locked_file(console):
+        if write_limits_figure(root / "limits.png", rows):
+            console.print(Text("The results against the byte limit: limits.png."))
     if len(summaries) == 1:
         conclusion = _conclusion(summaries[0], baseline)
         console.print(f"\n{conclusion}", soft_wrap=True)
@@ -257,6 +262,23 @@ def _balanced_table(summaries: Sequence[Summary]) -> ResultTable | None:
             mean = summary.read_results(BALANCED).mean()
             cells[0] = format_accuracy(mean, summary.compute_deviation(BALANCED))
         table.add_row(_label(summary), *cells)
+    return table
+
+
+def _limited_table(summaries: Sequence[Summary]) -> ResultTable | None:
+    """Tabulate the accuracy on the classes that only limited clients hold, if any."""
+    rows = [summary for summary in summaries if summary.has_metric(LIMITED)]
+    if not any(summary.is_limited for summary in rows):
+        return None
+    table = ResultTable(
+        [METRIC_NAMES[LIMITED]],
+        "Limited classes: those that only the limited clients hold.",
+        title="Byte limits",
+    )
+    for summary in rows:
+        mean = summary.read_results(LIMITED).mean()
+        cell = format_accuracy(mean, summary.compute_deviation(LIMITED))
+        table.add_row(_label(summary), cell)
     return table
 
 

@@ -12,8 +12,16 @@ from numpy.typing import NDArray
 
 from fl_lowrank.defaults import AUTO
 
+from ..config import LIMIT_KEYS, NO_LIMIT
 from ..data import TEXTS
-from ..storage.results import Round, RunFolder, find_run_files, read_names, uplink_label
+from ..storage.results import (
+    LIMITED,
+    Round,
+    RunFolder,
+    find_run_files,
+    read_names,
+    uplink_label,
+)
 
 _ALONE = "."  # the folder holds a single run, which is named after its uplink
 #: The reported accuracy is the mean of up to this many final evaluations.
@@ -25,6 +33,7 @@ BALANCED = "balanced_accuracy"
 METRIC_NAMES = {
     "accuracy": "Test accuracy",
     BALANCED: "Balanced accuracy",
+    LIMITED: "Accuracy on limited classes",
     "loss": "Test loss",
 }
 #: Balanced accuracy is shown if the test classes differ in size by more than this.
@@ -85,9 +94,19 @@ class Summary:
         return self.config.get("run_config", {})
 
     @property
+    def is_limited(self) -> bool:
+        """Whether some clients have a byte limit."""
+        return (
+            any(self.settings.get(key, NO_LIMIT) != NO_LIMIT for key in LIMIT_KEYS)
+            and self.settings["limited-fraction"] > 0
+            and self.settings["uplink"] != "none"
+        )
+
+    @property
     def is_uncompressed(self) -> bool:
         """Whether neither direction is compressed."""
         is_plain = self.settings.get("uplink") in (IDENTITY, "none")
+        is_plain = is_plain and not self.is_limited
         return is_plain and self.settings.get("downlink", AUTO) in (IDENTITY, AUTO)
 
     @property
@@ -97,6 +116,7 @@ class Summary:
             self.settings.get("uplink") == AUTO
             and self.settings.get("downlink") in (AUTO, "true")
             and self.settings.get("preset", "default") == "default"
+            and not self.is_limited
         )
 
     @property

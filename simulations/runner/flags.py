@@ -40,6 +40,7 @@ _GROUPS = {
     "momentum weight-decay augment precision device",
     "strategy": "strategy server-lr proximal-mu concurrency buffer-size decentralised",
     "compression": "preset uplink downlink feedback memory initial-model moments",
+    "byte limits": "upload-limit download-limit limited-fraction",
     "virtual clock": "client-speed speed-spread start-seconds mbit-up mbit-down",
     "faults": "timeout checkpoint evict evict-after max-norm",
 }

@@ -29,6 +29,7 @@ _OUR_NAMES = (
     *(*RUN_FILES, NAMES_FILE, STATE_FOLDER, "superlink.log", "summary.csv"),
     *("plot.png", "plot.pdf", "partition.png", "tradeoff*.png", "tradeoff*.pdf"),
     *("curves.png", "curves.pdf", "graph-*.png", "traffic.pdf", "traffic.png"),
+    "limits.png",
 )
 
 

@@ -10,7 +10,7 @@ from fl_lowrank import feedback
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import names
 
-from ..config import Settings
+from ..config import LIMIT_KEYS, Settings
 from ..data.partition import list_partitions_using
 from ..settings.sources import is_source
 
@@ -34,6 +34,7 @@ _SERVER_STATE_SETTINGS = ("memory", "evict-after")
 _COMPRESSION_SETTINGS = (
     *("feedback", "downlink", "preset", "initial-model", "max-norm"),
     *_SERVER_STATE_SETTINGS,
+    *LIMIT_KEYS,
 )
 
 
@@ -58,6 +59,10 @@ def find_ignored_settings(settings: Settings) -> dict[str, str]:
         ignored["fraction-evaluate"] = "if held-out is 0"
     if settings.strategy == "fedbuff":
         ignored["fraction-train"] = "with fedbuff, which uses concurrency"
+    if not any(settings.limits):
+        ignored["limited-fraction"] = "unless upload-limit or download-limit applies"
+    elif not settings.limited_fraction:
+        ignored |= dict.fromkeys(LIMIT_KEYS, "if limited-fraction is 0")
     if not settings.client_speed:
         ignored |= dict.fromkeys(_CLOCK_SETTINGS, "unless client-speed is set")
     return ignored | _find_ignored_compression(settings)

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
+
 from ..config import Settings
 from ..data import LOCAL, NATURAL, TEXTS, Dataset, load_unconverted, partition_dataset
 from ..data import partition_statistics as statistics_of
@@ -61,6 +63,16 @@ def describe_data(
         counts = data.test_y.bincount(minlength=data.num_classes)
         statistics["test_class_counts"] = counts.tolist()
     return statistics
+
+
+def list_limited_classes(settings: Settings, statistics: dict[str, Any]) -> list[int]:
+    """Return the classes that only limited clients hold, unless all are limited."""
+    counts = np.array(statistics.get("label_counts", ()))
+    num_limited = settings.count_limited(len(counts))
+    if num_limited == len(counts) or settings.dataset in TEXTS:
+        return []
+    is_own = counts[:num_limited].any(axis=0) & ~counts[num_limited:].any(axis=0)
+    return [int(label) for label in np.flatnonzero(is_own)]
 
 
 def _partition_statistics(

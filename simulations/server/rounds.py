@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import torch
 from flwr.app import ArrayRecord, MetricRecord
 from torch import Tensor, nn
 
@@ -16,11 +18,11 @@ from fl_lowrank.tools.testing import TimedGrid
 
 from ..config import Settings
 from ..data import TEXTS
-from ..local.training import Scores, compute_scores, select_server_device
+from ..local.training import Scores, compute_scores, evaluate, select_server_device
 from ..messages.device_reports import log_devices
 from ..models.state import load_state
 from ..storage.client_state import count_lost_states
-from ..storage.results import LOST_STATE, Round, RunFolder
+from ..storage.results import LIMITED, LOST_STATE, Round, RunFolder
 from .annealed import Annealed
 
 
@@ -75,7 +77,10 @@ class StoredProgress:
 
 
 class RoundRecorder:
-    """Writes one line of rounds.jsonl per round, for new and resumed runs."""
+    """Writes one line of rounds.jsonl per round, for new and resumed runs.
+
+    The `limited_classes`, which only limited clients hold, get their own accuracy.
+    """
 
     def __init__(
         self,
@@ -85,6 +90,7 @@ class RoundRecorder:
         folder: RunFolder,
         settings: Settings,
         clock: TimedGrid | None = None,
+        limited_classes: Sequence[int] = (),
     ) -> None:
         device = select_server_device(settings.device)
         self._model = model.to(device)
@@ -94,6 +100,7 @@ class RoundRecorder:
         )
         self._has_logged_devices = False
         self._test = test_set
+        self._is_limited = torch.isin(test_set[1], torch.tensor(limited_classes))
         self._strategy = strategy
         self._folder = folder
         self._settings = settings
@@ -165,7 +172,7 @@ class RoundRecorder:
         if done.round >= settings.num_rounds:
             return
         if not settings.evaluates_after(done.round):  # it would enter the reported mean
-            for key in Scores._fields:
+            for key in *Scores._fields, LIMITED:
                 line.pop(key, None)
         if is_deployed():  # the state is on other machines
             return
@@ -182,4 +189,9 @@ class RoundRecorder:
         measured = MetricRecord({"accuracy": scores.accuracy, "loss": scores.loss})
         if self._settings.dataset not in TEXTS:
             measured["balanced_accuracy"] = scores.balanced_accuracy
+        if self._is_limited.any():
+            x, y = (tensor[self._is_limited] for tensor in self._test)
+            measured[LIMITED] = evaluate(self._model, x, y, self._settings.batch_size)[
+                1
+            ]
         return measured

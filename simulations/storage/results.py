@@ -72,6 +72,8 @@ FORM = "samples"
 TASK = "task"
 #: The key in rounds.jsonl of the clients that had no state at a resume after the round.
 LOST_STATE = "num_lost_states"
+#: The key in rounds.jsonl of the accuracy on classes that only limited clients hold.
+LIMITED = "limited_accuracy"
 DISCARDED_WARNING = (
     "this run began before release 0.17, when the partition 'pathological' left "
     "samples unused. The remaining rounds train on other samples than the earlier "

@@ -37,6 +37,7 @@ PARTITIONS = (
     "pathological",
     "natural",
     "shards",
+    "halves",
     "dirichlet-by-class",
 )
 STRATEGIES = "fedavg", "fedavgm", "diloco", "fedadam", "fedbuff"
@@ -45,6 +46,7 @@ TOPK = "topk(fraction=0.1)"
 TWO_ROUNDS = {"num_rounds": 2}
 COMPRESSED = TWO_ROUNDS | {"uplink": TOPK, "downlink": "identity()"}
 DEFAULT_CODECS = TWO_ROUNDS | {"model": "mlp", "uplink": "auto"}
+LIMITED = DEFAULT_CODECS | {"upload_limit": "1000"}
 SAMPLED_EF21 = COMPRESSED | {"feedback": "ef21", "fraction_train": 0.5, "num_rounds": 4}
 ADAMW = {"optimizer": "adamw", "uplink": "identity()", "num_rounds": 4}
 CLOCK = {"client_speed": 10.0}
@@ -112,6 +114,9 @@ EFFECTS = {
         ("feedback", ("ef", "ef21", "plain"), "loss", COMPRESSED),
         ("preset", ("default", "compact", "precise"), "loss", DEFAULT_CODECS),
         ("initial_model", ("sent", "seed"), "bytes_down", DEFAULT_CODECS),
+        ("upload_limit", ("none", "2000", "1000"), "bytes_up", DEFAULT_CODECS),
+        ("download_limit", ("none", "2000", "1000"), "bytes_down", DEFAULT_CODECS),
+        ("limited_fraction", (1.0, 0.5, 0.0), "bytes_up", LIMITED),
         ("memory", ("sum", "per-node"), "loss", SAMPLED_EF21),
         ("evict_after", (0, 1), "loss", SAMPLED_EF21),
         # Virtual clock

@@ -103,6 +103,17 @@ def test_each_half_of_the_clients_has_its_own_classes():
             partition_dataset(how, num_clients)
 
 
+def test_a_run_scores_the_classes_that_only_limited_clients_hold(simulate, tmp_path):
+    task = "--partition halves --limited-fraction 0.5 --upload-limit 1kB"
+    simulate(f"{FLAGS} {task} --num-clients 2 --num-rounds 1")
+    folder, data = tmp_path / "runs" / "run", load_dataset("digits", 200)
+    model = build_model("mlp", data.test_x.shape[1:], 10, 0)
+    model.load_state_dict(torch.load(folder / "model.pt"))
+    is_right = (model(data.test_x).argmax(1) == data.test_y).numpy()
+    expected = is_right[data.test_y < 5].mean()
+    assert RunFolder(folder).read_rounds()[-1][LIMITED] == pytest.approx(expected)
+
+
 def test_the_experiment_reports_the_limited_classes(simulate, tmp_path, figures):
     task = "--dataset digits --num-clients 2 --num-rounds 2"
     simulate(f"device-limits {FLAGS} {task}")
@@ -112,14 +123,7 @@ def test_the_experiment_reports_the_limited_classes(simulate, tmp_path, figures)
     assert rows["600 bytes"]["uplink_bytes"] < rows["1500 bytes"]["uplink_bytes"]
     assert "Accuracy on limited classes" in text
 
-    folder = root / "600-bytes" / "seed-0"
-    data = load_dataset("digits", 200)
-    model = build_model("mlp", data.test_x.shape[1:], 10, 0)
-    model.load_state_dict(torch.load(folder / "model.pt"))
-    is_right = model(data.test_x).argmax(1) == data.test_y
-    last, *_ = reversed(rounds := RunFolder(folder).read_rounds())
-    assert last[LIMITED] == pytest.approx(is_right[data.test_y < 5].float().mean())
-
+    rounds = RunFolder(root / "600-bytes" / "seed-0").read_rounds()
     _, own = figures["limits.png"].axes
     assert list(own.lines[-1].get_xdata()) == [600, 1500, 3000]
     mean = np.mean([entry[LIMITED] for entry in rounds[1:]])

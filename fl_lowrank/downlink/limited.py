@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from ..compressors import Budget
 from ..model.codec import ModelCodec
+from ..model.lazy import NumpyViews
 from ..plan.downlink import Plans, apply_findings
 from ..plan.rules import ArrayPlan, Mode, Reason
 from ..plan.values import compute_squared_norm
@@ -77,7 +78,13 @@ class Cutter:
         views = sender.target.model.views
         found = self.history.findings.items()
         lossless = {n: why for n, why in found if why.rule.mode is not Mode.RELATIVE}
-        plans = apply_findings(sender.delivery.plans, lossless, views, sender.patterns)
+        plans = apply_findings(
+            sender.delivery.plans,
+            lossless,
+            views,
+            NumpyViews(self.held),
+            sender.patterns,
+        )
         for name, plan in plans.items():
             if plan.reason is Reason.SMALL and views[name].size > _MAX_EXACT_ENTRIES:
                 plans[name] = ArrayPlan(Mode.COMPRESSED, Reason.DEFAULT, plan.base)

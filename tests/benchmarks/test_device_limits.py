@@ -8,7 +8,6 @@ import pytest
 
 from benchmarks import device_limits, metered
 from benchmarks.device_limits import Figures, Run
-from tests.deployment.traffic import MAX_OVERHEAD_PER_EXCHANGE, MAX_OVERHEAD_PER_SECOND
 
 
 @pytest.mark.ci
@@ -37,7 +36,7 @@ def test_a_limited_run_fills_its_limits_and_learns_the_limited_classes():
 
 @pytest.mark.slow(minutes=2)
 @pytest.mark.timeout(1800)
-def test_the_overhead_with_tls_is_that_which_the_deployment_tests_allow(tmp_path):
+def test_the_overhead_with_tls_has_the_magnitude_that_the_manual_states(tmp_path):
     found = metered.measure(tmp_path, idle_seconds=30, num_exchanges=2)
-    assert 100 < found.per_day / (24 * 3600) < MAX_OVERHEAD_PER_SECOND
-    assert 5000 < found.per_exchange < MAX_OVERHEAD_PER_EXCHANGE
+    assert 17e6 < found.per_day < 68e6
+    assert 8000 < found.per_exchange < 32_000

@@ -83,7 +83,9 @@ class TaskMod(CompressionMod):
             context.state.pop(_SPEC_KEY, None)
 
     def _read_limits(self, context: Context) -> Limits:
-        settings = Settings.from_run_config(context.run_config)
+        # The query for a node's partition works without a run config.
+        config = context.run_config
+        settings = Settings.from_run_config(config) if config else Settings()
         limits = Limits()
         if any(settings.limits):
             place = PartitionInfo.of(context)

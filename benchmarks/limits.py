@@ -1,4 +1,4 @@
-"""Two kinds of app that the defaults harm, and the settings that prevent the harm.
+"""Two kinds of app whose training undoes the downlink's error.
 
 ``python -m benchmarks.limits frozen`` trains a head on a frozen backbone that clients
 load themselves. ``python -m benchmarks.limits regression`` trains a linear model that

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 from flwr.client import NumPyClient
-from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.common import ndarrays_to_parameters
 from flwr.server.strategy import FedAvg as LegacyFedAvg
 from flwr.serverapp.strategy import FedAvg
 
@@ -122,17 +122,11 @@ class Federation:
                 received = dict(zip(federation.names, parameters, strict=True))
                 return list(federation.train(received).values()), 1, {}
 
-        class Merging(LegacyFedAvg):
-            def aggregate_fit(self, *arguments):
-                mean, metrics = super().aggregate_fit(*arguments)
-                model = federation.merge(parameters_to_ndarrays(mean))
-                return ndarrays_to_parameters(list(model.values())), metrics
-
         initial = ndarrays_to_parameters(list(self.initial.values()))
         options = legacy_runs.options(
             NUM_CLIENTS, initial_parameters=initial, fraction_evaluate=0.0
         )
-        inner = (LegacyFedAvg if self.returned == self.names else Merging)(**options)
+        inner = LegacyFedAvg(**options)
         personal = [self.names.index(name) for name in self.personal]
         strategy = Compressed(inner, uplink, personal=personal, seed=0)
         clients = [
@@ -150,14 +144,16 @@ def list_cases():
     in_ci = [
         ("bert", "message", "sgd", "whole", "importance"),
         ("efficientnet", "message", "sgd", "whole", "default"),
-        ("resnet", "legacy", "sgd", "shared", "low-rank"),
-        ("vit", "legacy", "adamw", "later layers", "sparse dithering"),
+        ("resnet", "legacy", "sgd", "whole", "low-rank"),
+        ("vit", "legacy", "adamw", "whole", "sparse dithering"),
     ]
     cases = [pytest.param(*case, marks=pytest.mark.ci) for case in in_ci]
     families = list(MAX_ERRORS)
     for i, network in enumerate(NETWORKS):
         for turn, pair in enumerate(product(("message", "legacy"), OPTIMIZERS), i):
             reply, family = REPLIES[turn % len(REPLIES)], families[turn % len(families)]
+            if pair[0] == "legacy":  # a list must be whole if arrays are personal
+                reply = "whole"
             if (case := (network, *pair, reply, family)) not in in_ci:
                 cases.append(pytest.param(*case, marks=pytest.mark.slow))
     return cases
@@ -189,11 +185,7 @@ def test_a_published_network_is_an_ordinary_app(
     with logged() as lines:
         model = run(UPLINKS[family])
 
-    # A client cannot prove that a shortened list omits the personal arrays.
-    doubts = [line for line in lines if "a personal array may have been sent" in line]
-    is_shortened_list = api == "legacy" and reply != "whole"
-    assert len(doubts) <= (NUM_CLIENTS if is_shortened_list else 0)
-    assert [line for line in lines if "Compress" in line] == doubts
+    assert not [line for line in lines if "Compress" in line]
     positions = [federation.names.index(name) for name in federation.returned]
     assert origins == [positions] * NUM_CLIENTS * NUM_ROUNDS
     initial, updates = federation.initial, federation.updates

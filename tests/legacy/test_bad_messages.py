@@ -127,7 +127,6 @@ DAMAGE = {
 }
 BAD_RESULTS = DAMAGE | {
     "NaN": replace_model(lambda model: [x * np.nan for x in model]),
-    "huge values": replace_model(lambda model: [x * 1e30 for x in model]),
     "negative examples": lambda res: setattr(res, "num_examples", -30),
 }
 

@@ -43,7 +43,10 @@ def test_the_defaults_are_those_of_other_strategies(name):
 
 @pytest.mark.parametrize(
     "settings",
-    [pytest.param({}, id="defaults"), {"uplink": "randk(fraction=0.5)"}],
+    [
+        pytest.param({}, id="defaults"),
+        {"uplink": "randk(fraction=0.5)", "feedback": "plain"},
+    ],
 )
 @pytest.mark.quick_cases("defaults")
 def test_no_uplink_lengthens_an_update(settings):

@@ -29,6 +29,7 @@ from ..incoming.matching import match_by_request_id
 from ..ledger import Direction, Ledger, MessageContext
 from ..nodes.registration import Registrar
 from ..nodes.registry import ClientRegistry
+from .limits import RelayLimits
 
 _POLL_SECONDS = 1.0
 _PARTITION = re.compile(r"partition-(0|[1-9][0-9]*)")
@@ -59,6 +60,7 @@ class RelayExchange:
         self._node_timeout = node_timeout
         self.registry = ClientRegistry(who)
         self._registrar = Registrar(self.registry, "ConsensusMod", CONSENSUS_KEY)
+        self._limits = RelayLimits(relay, self.registry)
         self._requests: dict[int, Request] = {}
         self._sent: dict[int, Message] = {}
         self._unmatched_clients: list[str] = []
@@ -85,10 +87,24 @@ class RelayExchange:
             raise ProtocolError(msg)
 
     def wait_for(self, grid: Grid, count: int) -> dict[int, int]:
-        """Wait for ``count`` vertices or the node timeout, and return `vertices`."""
+        """Wait for ``count`` vertices or the node timeout, and return `vertices`.
+
+        Raises
+        ------
+        ProtocolError
+            If too few vertices remain, because the others are barred.
+        """
         deadline = time.monotonic() + self._node_timeout
         logged = None
         while len(found := self.vertices(grid)) < count:
+            barred = sorted(self.registry.list_barred() & set(grid.get_node_ids()))
+            if len(self._relay.clients) - len(barred) < count:
+                msg = (
+                    f"{self._who}: needs {count} of its nodes, but {len(barred)} of "
+                    f"{len(self._relay.clients)} cannot take part; "
+                    f"{self.registry.explain_bar(barred[0])}"
+                )
+                raise ProtocolError(msg)
             if time.monotonic() > deadline:
                 break
             if found.keys() != logged:
@@ -107,6 +123,8 @@ class RelayExchange:
         # Use a fraction of the timeout, so that one hanging node cannot exhaust it.
         wait = self._node_timeout / 4
         for node in self._registrar.refresh(grid, self._relay.run_id, wait):
+            if self.registry.is_barred(node):
+                continue
             key = self.registry.client_key(node)
             match = _PARTITION.fullmatch(key)
             if match and int(match[1]) < len(self._relay.clients):
@@ -154,15 +172,19 @@ class RelayExchange:
         """Attach the requests to outgoing messages, and record their sizes.
 
         Deadlines start now, because creating the messages of a round can take minutes.
+        A message that its node's byte limits do not allow is left out.
         """
-        self._sent = dict(requests)
+        admit = self._limits.admit_message
+        self._sent = {v: m for v, m in requests.items() if admit(round_, m)}
         deadline = time.time() + self._timeout
-        for vertex, message in requests.items():
+        for vertex, message in self._sent.items():
             request = replace(self._requests.pop(vertex), deadline=deadline)
+            node = message.metadata.dst_node_id
+            request = self._limits.reserve_evaluation(request, node)
             message.content.config_records["config"][CONSENSUS_KEY] = request.pack()
             message.metadata.ttl = deadline - message.metadata.created_at
             self._record(round_, vertex, message, "down", purpose)
-        return list(requests.values())
+        return list(self._sent.values())
 
     def match(
         self, round_: int, replies: Iterable[Message], purpose: int
@@ -173,6 +195,7 @@ class RelayExchange:
         for request, message in errors.items():
             client = f"partition-{vertex_of[request]}"
             log(WARNING, "%s: %s: %s", self._who, client, message.error.reason)
+            self._limits.record_error(message)
         valid = {vertex_of[request]: message for request, message in found.items()}
         for vertex, message in valid.items():
             self._record(round_, vertex, message, "up", purpose)

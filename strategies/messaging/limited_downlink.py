@@ -23,7 +23,9 @@ from .allowance import Allowance
 from .packing import ModelMessage, build_message
 
 #: Beyond this result of `measure_lag`, an evaluation would not show the global model.
-#: On Fashion-MNIST, accuracies differ by under 1 point below it, and by 2.4 at 0.03.
+#: Below it, accuracies on Fashion-MNIST differ by up to 1.2 points, and on a client's
+#: own classes by 0.9 on average and 2.6 at most. Only 0.005 avoids such gaps, and that
+#: withholds nearly all evaluations of a client with a quarter of the usual bytes.
 MAX_LAG = 0.02
 #: An evaluation needs a delta of this share of the limit. The last round's model is
 #: close by its norm, but its accuracy on a client's classes differs by up to 4 points.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from logging import INFO
 
-from flwr.app import Message
+from flwr.app import ArrayRecord, Message
 
 from fl_lowrank.flower.coalescing import NPY_HEADER_BYTES
 from fl_lowrank.flower.internals import count_array_bytes
@@ -24,7 +24,7 @@ from fl_lowrank.limits import (
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.rules import Reason
-from fl_lowrank.wire.requests import Request
+from fl_lowrank.wire.requests import MOMENTS_KEY, Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest
 from ..ledger import Direction, MessageContext, Traffic
@@ -85,6 +85,8 @@ class LimitGuard:
     def _count_spent(self, about: MessageContext, direction: Direction) -> int:
         """Return what has been used of a limit before a message or its reply."""
         traffic = self._get_traffic(about.client, direction)
+        if direction == "up" and traffic.blocked == about.round:
+            return traffic.limit
         spent = traffic.count_spent(about.round) if traffic.limit else 0
         # An asynchronous loop evaluates a version when the next round has begun.
         overlaps = self.state.in_flight.is_asynchronous and about.purpose == "evaluate"
@@ -145,7 +147,10 @@ class LimitGuard:
             reason = text.format(pending.client)
             self.state.advice.warn_once(_NOT_SENT, reason, kind=text)
             return reason
-        size = allowance.needed or count_array_bytes(message)
+        size = count_array_bytes(message)
+        if allowance.needed:  # which covers only the model
+            moments = message.content.array_records.get(MOMENTS_KEY, ArrayRecord())
+            size = allowance.needed + sum(len(x.data) for x in moments.values())
         if allowance.needed or size > allowance.room:
             return self._refuse(message, pending, "down", size + allowance.envelope)
         if allowance.usual:
@@ -239,6 +244,12 @@ class LimitGuard:
         is_whole = pending.request.is_exempt or pending.bypass is Reason.OTHER_MESSAGE
         if is_whole and size > limit:
             self._exempt(pending.client, "up", size)
+
+    def record_missing_reply(self, pending: PendingRequest) -> None:
+        """Assume that an update that has not arrived has used up the round's limit."""
+        if pending.capabilities.upload_limit and pending.purpose == "train":
+            traffic = self._get_traffic(pending.client, "up")
+            traffic.blocked = max(traffic.blocked, pending.round)
 
     def _exempt(self, client: str, direction: Direction, size: int) -> None:
         traffic = self._get_traffic(client, direction)

@@ -23,6 +23,7 @@ from tests.generated.drawing import (
     draw_ordinary_apps,
     draw_troubled_apps,
 )
+from tests.generated.limited_apps import draw_limited_apps
 from tests.generated.rules import (
     APPS_BY_CHECK,
     APPS_BY_RULE,
@@ -47,6 +48,7 @@ def _list_batches() -> Iterator[tuple[SearchStrategy[App], int]]:
         for apps in samples.values():
             yield draw_apps(), _BATCH_SIZE
             yield apps, _BATCH_SIZE
+            yield draw_limited_apps(), _BATCH_SIZE // 2
             yield draw_late_apps(), _BATCH_SIZE // 2
             yield draw_troubled_apps(), _BATCH_SIZE_OF_LONG_APPS
 

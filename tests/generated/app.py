@@ -116,6 +116,15 @@ class Mishap(Literal):
 
 
 @dataclass(frozen=True, repr=False)
+class Limit(Literal):
+    """The bytes per round that a client may send and receive; None for any."""
+
+    client: int
+    up: int | None = None
+    down: int | None = None
+
+
+@dataclass(frozen=True, repr=False)
 class App(Literal):
     """A federation, and everything that happens to it.
 
@@ -161,6 +170,8 @@ class App(Literal):
         Whether the server stops only after the clients have trained the next round.
     is_deployed : bool
         Whether the rules for late clients apply, as in a deployment.
+    limits : tuple of Limit
+        They change the course of a run, so only `properties.limits` checks such apps.
     seed : int
         Selects the values of the arrays, the sampled clients and the order of replies.
     """
@@ -198,6 +209,7 @@ class App(Literal):
     resume_after: int = 0
     is_killed: bool = False
     is_deployed: bool = False
+    limits: tuple[Limit, ...] = ()
     seed: int = 0
 
     @property
@@ -314,6 +326,9 @@ class App(Literal):
             return own
         rates = (self.compute_rate(c, round_) for c in self.sample_clients(round_))
         return next(filter(None, rates), 0.0)
+
+    def find_limit(self, client: int) -> Limit:
+        return next((x for x in self.limits if x.client == client), Limit(client))
 
     def find_mishaps(self, client: int, round_: int) -> set[str]:
         return {m.kind for m in self.mishaps if (m.client, m.round) == (client, round_)}

@@ -20,6 +20,7 @@ from tests.generated.properties.every_client import check_every_client
 from tests.generated.properties.holders import check_holders
 from tests.generated.properties.isolation import check_isolation
 from tests.generated.properties.late_clients import check_late_clients
+from tests.generated.properties.limits import check_limits
 from tests.generated.properties.lossless import check_lossless
 from tests.generated.properties.nothing_left import check_leftovers
 from tests.generated.properties.one_mean import check_one_mean
@@ -74,7 +75,9 @@ class Tally:
 
     num_apps: int = 0
     checks: dict[str, Counter[str]] = field(
-        default_factory=lambda: {name: Counter() for name in (*PROPERTIES, "recovery")}
+        default_factory=lambda: {
+            name: Counter() for name in (*PROPERTIES, "recovery", "limits")
+        }
     )
     reasons: Counter[str] = field(default_factory=Counter)
 
@@ -91,6 +94,9 @@ def check_app(app: App, tally: Tally | None = None) -> None:
     tally = Tally() if tally is None else tally
     tally.num_apps += 1
     try:
+        if app.limits:
+            tally.checks["limits"].update(check_limits(app))
+            return
         if app.has_troubles:
             tally.checks["recovery"].update(check_recovery(app))
             return

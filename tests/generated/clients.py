@@ -38,7 +38,8 @@ from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.generated.app import CRASHES, DELAYS, NODE_CHANGES, App
 from tests.generated.behaviors import Model, spoil_model, train_model
 from tests.generated.fleet import Fleet
-from tests.generated.record import Arrival, Call, Job, Node, Record, read_index
+from tests.generated.record import Arrival, Call, Job, Node, Parcel, Record, read_index
+from tests.support.limited_fleet import count_bytes
 
 
 class AppError(Exception):
@@ -219,6 +220,11 @@ class Clients:
 
         return mock.patch.object(deadlines, "time", SimpleNamespace(time=read_clock))
 
+    def _list_options(self, node: Node) -> dict[str, Any]:
+        limit = self.app.find_limit(node.client)
+        limits = {"upload_limit": limit.up, "download_limit": limit.down}
+        return {"memory": self.homes[node], **limits}
+
     def create_client_app(self) -> ClientApp:
         def find_node(context: Context) -> Node:
             config = context.node_config
@@ -227,9 +233,12 @@ class Clients:
         def compress(message, context, call_next):
             node = find_node(context)
             own = to_record(self.app, node.initial)
-            mod = CompressionMod(memory=self.homes[node], initial_arrays=own or None)
+            mod = CompressionMod(initial_arrays=own or None, **self._list_options(node))
             with self.watch_state(node), self._delaying(node, message):
-                return mod(message, context, call_next)
+                reply = mod(message, context, call_next)
+            if size := count_bytes(reply):
+                node.jobs[-1].parcels.append(Parcel("up", size))
+            return reply
 
         def handle(message: Message, context: Context) -> Message:
             records = message.content.config_records
@@ -260,7 +269,10 @@ class Clients:
             return client.to_client()
         own = list(node.initial.values())
         return CompressedClient(
-            client, context=context, memory=self.homes[node], initial_arrays=own or None
+            client,
+            context=context,
+            initial_arrays=own or None,
+            **self._list_options(node),
         )
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from flwr.app import Array
 
 from fl_lowrank.downlink.message import Broadcast
 from tests.generated.app import App
@@ -113,6 +114,15 @@ class Arrival:
         return sent.is_uncompressed or (bool(sent.manifest.new) and not sent.continues)
 
 
+@dataclass(frozen=True)
+class Parcel:
+    """The size of a message's arrays with all headers, and its packed broadcast."""
+
+    direction: str
+    num_bytes: int
+    broadcast: Array | None = field(default=None, repr=False)
+
+
 @dataclass(eq=False)
 class Node:
     """A machine that reports the key of a client, and trains on that client's data.
@@ -156,6 +166,8 @@ class Job:
         A part of the app's message, which the app changes once that message has left.
     sizes, contents, deadlines : list
         Of each message: the arrays' bytes, the app's other records, and the expiry.
+    parcels : list of Parcel
+        Its messages and their replies as they have left, whether or not they arrive.
     references : list of int
         The fingerprints of the compressed models that the Message API has sent.
     arrivals : list of Arrival
@@ -187,6 +199,7 @@ class Job:
     sizes: list[int] = field(default_factory=list)
     contents: list[Any] = field(default_factory=list)
     deadlines: list[float] = field(default_factory=list)
+    parcels: list[Parcel] = field(default_factory=list)
     references: list[int] = field(default_factory=list)
     arrivals: list[Arrival] = field(default_factory=list)
     known_masks: str = ""

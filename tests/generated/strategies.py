@@ -59,6 +59,8 @@ class Server:
         """Assign replies to jobs as an app does, by the IDs of its own messages."""
         jobs = {job.metadata.message_id: job for job in self.record.sent_jobs}
         for reply in replies:
+            if self.app.limits and reply.has_error():  # its message may not have left
+                continue
             request = reply.metadata.reply_to_message_id
             assert request in jobs, "the app gets a reply to an unknown message"
             jobs[request].replies.append(reply.has_content())
@@ -209,6 +211,9 @@ def create_strategy(server: Server) -> flower.Strategy:
         "fraction_evaluate": float(app.evaluates),
         "train_metrics_aggr_fn": note_replies,
     }
+    if app.limits:  # a sampled client may have been barred
+        options |= {f"min_{n}_nodes": 0 for n in ("evaluate", "available")}
+        options |= {} if is_buffered else {"min_train_nodes": 0}
     if is_buffered:
         size = app.num_clients // 2 if app.num_uneven_rounds else 2
         return Individual(concurrency=app.num_clients, buffer_size=size, **options)
@@ -229,6 +234,8 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
     def personalize(pairs, clients: list[int], purpose: str, round_: int):
         by_client = {proxy.index: (proxy, ins) for proxy, ins in pairs}
         for client in clients:
+            if app.limits and client not in by_client:  # it has been barred
+                continue
             proxy, ins = by_client[client]
             config = ins.config | server.create_job(client, purpose, round_)
             config["stage"] = 0
@@ -263,6 +270,8 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
         def aggregate_fit(self, server_round, results, failures):
             for failure in failures:  # Flower hides the exceptions of clients here
                 is_error = isinstance(failure, BaseException)
+                if app.limits and "a message was not sent" in str(failure):
+                    continue
                 if is_error and not isinstance(failure, TimeoutError | AppError):
                     raise failure
             if server_round == fatal_round:
@@ -286,7 +295,9 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
     def configure(round_: int) -> dict[str, float]:
         return {"server-round": round_}
 
+    minimums = {f"min_{n}_clients": 1 for n in ("fit", "evaluate", "available")}
     return Watched(
+        **(minimums if app.limits else {}),
         fraction_evaluate=float(app.evaluates),
         initial_parameters=write_model(create_model(app)),
         on_fit_config_fn=configure,

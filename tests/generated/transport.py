@@ -24,8 +24,9 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Request
 from tests.generated.app import CRASHES, DELAYS, LOSSES, App
 from tests.generated.behaviors import Model
 from tests.generated.clients import Clients
-from tests.generated.record import Call, Job, Node, Record, Transfer
+from tests.generated.record import Call, Job, Node, Parcel, Record, Transfer
 from tests.support.legacy_runs import LocalProxy
+from tests.support.limited_fleet import count_bytes
 from tests.support.record_watch import take_snapshot
 
 
@@ -193,6 +194,7 @@ class WatchedGrid(LoopbackGrid):
         job.deadlines.append(expiry)
         if packed := message.content["arrays"].get(REQUEST_KEY):
             job.references.append(Broadcast.unpack(packed.data).reference)
+        job.parcels.append(Parcel("down", count_bytes(message), packed))
         self.faults.faults[job.node.index] = self.select_fault(job.mishaps)
         return job
 
@@ -288,8 +290,11 @@ class WatchedProxy(LocalProxy):
             self.clients.begin_job(job, self.node, round_, round_, self.context)
         tensors = ins.parameters.tensors
         size = sum(map(len, set(tensors)))
+        packed = None
         if ins.parameters.tensor_type == REQUEST_TYPE:
-            size = _count_bytes(unpack_request(tensors)[1].values())
+            arrays = unpack_request(tensors)[1]
+            size, packed = _count_bytes(arrays.values()), arrays.get(REQUEST_KEY)
+        job.parcels.append(Parcel("down", sum(map(len, tensors)), packed))
         app = self.record.app
         model = job.model
         if not app.has_lossless_uplink:
@@ -316,6 +321,7 @@ class WatchedProxy(LocalProxy):
         with self.clients.watch_state(self.node):
             result = super().fit(ins, timeout, group_id)
         _change_notes(self.record, [job])
+        job.parcels.append(Parcel("up", sum(map(len, result.parameters.tensors))))
         if mishaps.intersection(CRASHES):
             self.context.state = saved
         if mishaps.intersection(LOSSES):

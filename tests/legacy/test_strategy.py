@@ -355,9 +355,9 @@ def test_without_registration_no_properties_are_requested(monkeypatch):
                 strategies.DifferentialPrivacyClientSideFixedClipping(
                     fedavg(), 1, 1, 3
                 ),
-                feedback="ef",
+                feedback="ef21",
             ),
-            'feedback="plain"',
+            'use feedback="ef"',
         ),
         (lambda: CompressedClient(Quadratic), "found the class Quadratic"),
         (lambda: CompressedClient(lambda context: None), "inside client_fn"),

@@ -67,12 +67,16 @@ def _follows_failed_round(record: Record, job: Job) -> bool:
     return bool(rounds - {call.round for call in record.trainings if call.has_arrived})
 
 
+def _list_dtypes(job: Job) -> list[str]:
+    return [x.dtype.name for x in job.model.values()]
+
+
 def _may_lack_model(app: App, earlier: list[Job], job: Job) -> bool:
     """Return whether the server may know of no model that a job's node holds."""
     if not app.has_ordinary_weights:  # it may share no array with the last one
         return True
     held = [j for j in earlier if j.node is job.node and True in j.replies]
-    if not held:
+    if not held or _list_dtypes(held[-1]) != _list_dtypes(job):  # as FedAdam widens
         return True
     since = [*earlier[earlier.index(held[-1]) :], job]
     return any(j.mishaps or j.is_forgotten or j.is_abandoned for j in since)

@@ -242,7 +242,7 @@ def check_default_downlink(record: Record) -> Iterator[str]:
     new = {j.call for j in record.sent_jobs if any(x.is_first for x in j.arrivals)}
     for call in record.calls:
         last = last_calls.get(call.client)
-        if last in new and last.completed_rounds == call.completed_rounds:
+        if last and last in new and last.completed_rounds == call.completed_rounds:
             new.add(call)  # it trains the first model, which it has evaluated
         changes = _list_changes(record, call, last)
         last_calls[call.client] = call

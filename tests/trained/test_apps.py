@@ -7,9 +7,11 @@ from dataclasses import replace
 from statistics import fmean
 
 import pytest
+from torch import nn
 
 from tests.trained.apps import APPS
 from tests.trained.scoring import MAX_EXCESS, Score, score_app
+from tests.trained.tasks import TASKS, Task, create_raw
 
 QUICK = [
     "embedding sampled untrained message default",
@@ -62,6 +64,22 @@ def test_a_noisy_app_has_the_loss_of_plain_flower_on_average() -> None:
 @pytest.mark.parametrize("feedback", ["plain", "ef21"])
 def test_uneven_weights_are_found_without_a_residual(feedback: str) -> None:
     score = score_app(APPS["raw everyone untrained message default"], feedback=feedback)
+    assert score.is_good, str(score)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1])
+def test_weights_that_become_uneven_are_found(monkeypatch, seed: int) -> None:
+    """The first messages hold ordinary weights, so only a delta can show the scales."""
+
+    def create_task() -> Task:
+        task = create_raw()
+        nn.init.normal_(task.module.weight, std=0.01)
+        return task
+
+    monkeypatch.setitem(TASKS, "random", create_task)
+    app = replace(APPS["raw sampled untrained message default"], task="random")
+    score = score_app(app, seed)
     assert score.is_good, str(score)
 
 

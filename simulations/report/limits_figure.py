@@ -53,7 +53,7 @@ def write_limits_figure(path: Path, summaries: Sequence[Summary]) -> bool:
         factor, unit = (1, "") if metric == "loss" else (100, " (%)")
         results = [factor * row.read_results(metric) for row in rows]
         levels = {name: results.pop(0).mean() for name in references}
-        points = list(zip(limits, results, strict=True))
+        points = [(x, y.tolist()) for x, y in zip(limits, results, strict=True)]
         panels.append(build_panel(METRIC_NAMES[metric] + unit, points, levels))
     draw_limits(path, panels, describe_rows(rows))
     return True

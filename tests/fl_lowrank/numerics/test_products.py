@@ -69,6 +69,10 @@ def test_sums_are_accurate_with_reduced_matmul_precision(device: str) -> None:
     torch.testing.assert_close(total, 0.75 * x, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.skipif(
+    not hasattr(torch.backends.mkldnn, "matmul"),
+    reason="this PyTorch has one setting for all devices",
+)
 def test_matmul_precision_setting_is_read_but_not_changed() -> None:
     x = torch.ones(2, 2)
     backend = torch.backends.mkldnn.matmul

@@ -127,6 +127,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "corrections": st.binary(max_size=20) | CORRECTIONS,
     "norms": st.none() | st.builds(UpdateNorms, FLOAT32, FLOAT32, FLOAT32),
     "nmse": st.none() | FLOAT32,
+    "is_starved": st.booleans(),
 }
 PATTERNS = st.lists(NAMES | st.sampled_from(["*", "[", "\x01step=1"]), max_size=2)
 REQUEST_FIELDS = SHARED_FIELDS | {
@@ -166,6 +167,9 @@ REQUEST_FIELDS = SHARED_FIELDS | {
     "can_catch_up": st.booleans(),
     "is_late": st.booleans(),
     "limits_norm": st.booleans(),
+    "knows_limits": st.booleans(),
+    "spent_bytes": NUMBERS,
+    "is_exempt": st.booleans(),
 }
 
 

@@ -84,7 +84,7 @@ def test_a_checkpoint_without_a_seed_resumes_with_seed_0(tmp_path):
     before = list_sampled(sampling(), 2, seed=0, checkpoint=path)
     with path.open("rb") as file:
         stored = unpack_file(file)
-    del stored["sampling_seed"]
+    del stored["sampling_seed"], stored["schema"]
     write_atomically(path, Packed(stored))
     assert before + list_sampled(sampling(), 4, state=2, resume=path) == whole
 

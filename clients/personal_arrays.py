@@ -132,7 +132,7 @@ def _pair_records(
 def _pair_indices(record: Record, answer: Record) -> dict[str, str]:
     """Return the received array at each index of a list; nothing for named arrays.
 
-    Indices with gaps are names: the app has omitted arrays, but has not counted anew.
+    Indices with gaps are names: the app has omitted arrays, without renumbering.
     """
     indices = {i: name for name in answer.names if (i := read_index(name)) is not None}
     places = {i: name for name in record.names if (i := read_index(name)) is not None}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from itertools import count
 
 import pytest
@@ -80,13 +81,14 @@ def test_a_resumed_run_keeps_the_drawn_seed(tmp_path):
 @pytest.mark.ci
 def test_a_checkpoint_without_a_seed_resumes_with_seed_0(tmp_path):
     path = tmp_path / "run.ckpt"
-    whole = list_sampled(sampling(), 4, seed=0)
-    before = list_sampled(sampling(), 2, seed=0, checkpoint=path)
+    run = partial(list_sampled, downlink=None)  # whose state no migration changes
+    whole = run(sampling(), 4, seed=0)
+    before = run(sampling(), 2, seed=0, checkpoint=path)
     with path.open("rb") as file:
         stored = unpack_file(file)
     del stored["sampling_seed"], stored["schema"]
     write_atomically(path, Packed(stored))
-    assert before + list_sampled(sampling(), 4, state=2, resume=path) == whole
+    assert before + run(sampling(), 4, state=2, resume=path) == whole
 
 
 def run_plain(grid):

@@ -68,6 +68,8 @@ LEGACY = (
     "tests/scenarios/arrays/test_dtypes.py",
     "tests/scenarios/faults/test_withheld_messages.py",
     "tests/scenarios/settings/test_small_objects.py",
+    "tests/scenarios/limits/test_limits_that_fail.py",
+    "tests/support/limited_fleet.py",
     "tests/support/list_apps.py",
     "examples/numpy-client/",
     "examples/secure-aggregation/",

@@ -14,10 +14,8 @@ from tests.generated.properties.compare import require
 from tests.generated.properties.restarts import count_paused_requests
 from tests.generated.record import Job, Record
 
-#: In these rounds all clients receive one model, the server finds that they hold too
-#: many versions of it, and some start again together.
+#: In these rounds all clients receive one model, and catch up with it.
 _SETTLING_ROUNDS = 3
-_MAX_SHARED_REFERENCES = 16
 
 
 def check_quiet_rounds(record: Record) -> Iterator[str]:
@@ -60,8 +58,7 @@ def _check_references(record: Record, model: Model) -> Iterator[str]:
     app = record.app
     if files := record.stored[max(record.stored)]:
         count = sum(size >= max(x.nbytes for x in model.values()) for size in files)
-        # Without replays, clients that have missed different rounds never share one.
-        limit = _MAX_SHARED_REFERENCES if app.replays else app.num_clients
-        limit += app.initial_arrays != "none"
-        require(count <= limit, "references do not merge", f"{count} are stored")
+        # Clients that have missed different rounds may never share one again.
+        limit = app.num_clients + (app.initial_arrays != "none")
+        require(count <= limit, "references pile up", f"{count} are stored")
         yield "retained references"

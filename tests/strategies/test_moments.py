@@ -181,7 +181,7 @@ def test_clients_may_order_their_parameters_differently(
 def test_moments_of_personal_layers_stay_local_in_wrapped_models(name: str) -> None:
     both = [moments(n, torch.ones(3), torch.ones(3), 3.0) for n in (name, "b")]
     app = moments_app(lambda *_: both[0] | both[1])
-    found = means_of(app, make_strategy(moments=True, personal=["w"]), 1)
+    found = means_of(app, make_strategy(moments=True, personal=["w"]), 1, ("w", "b"))
     assert found.keys() == both[1].keys()
 
 

@@ -12,12 +12,14 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.defaults import PRESETS
 from fl_lowrank.errors import SettingError
 from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.precision.size_targets import raise_size_targets
 from tests.support.front_ends import FRONT_ENDS, draw_model, run_front_end
 from tests.support.small_runs import logged, train
 
 MODEL = draw_model((72, 64), (64, 20))
 TOPK = "topk(fraction=0.3)"
 PRECISE = PRESETS["precise"]
+WITH_FLOOR = raise_size_targets(PRECISE, sum(x.nbytes for x in MODEL))
 
 
 def has_head(outcome, model):
@@ -28,7 +30,7 @@ def has_head(outcome, model):
 EFFECTS = {
     "exact": (["1"], lambda run: np.array_equal(run.received[0][1], MODEL[1])),
     "personal": (["1"], lambda run: has_head(run, MODEL)),
-    "preset": ("precise", lambda run: (*run.uplinks, run.downlink) == PRECISE),
+    "preset": ("precise", lambda run: (*run.uplinks, run.downlink) == WITH_FLOOR),
     "uplink": (TOPK, lambda run: run.uplinks == [TOPK]),
     "downlink": (TOPK, lambda run: run.downlink == TOPK),
 }

@@ -109,10 +109,10 @@ def check_savings(record: Record) -> Iterator[str]:
     healthy = replace(app, mishaps=(), resume_after=0, is_killed=False)
     if not (usual := _list_settled_jobs(observe_app(healthy))):
         return
-    if app.strategy in OPTIMIZERS:  # they widen the arrays, which are then sent anew
+    if app.strategy in OPTIMIZERS:  # they widen the arrays, which are then sent again
         early = (job for job in usual if job.round < settled[0].round)
-        anew = {job for job in early if any(x.is_first for x in job.arrivals)}
-        usual = [job for job in usual if job not in anew] or usual
+        resent = {job for job in early if any(x.is_first for x in job.arrivals)}
+        usual = [job for job in usual if job not in resent] or usual
     for link, measure in {
         "downlink": lambda job: sum(job.sizes) / _count_allowed_deltas(record, job),
         "uplink": lambda job: job.call.bytes_up if job.call else 0,

@@ -4,8 +4,8 @@ Only missing runs are measured: those that ``docs/results`` lacks, or holds with
 precision policy than today's. An interrupted command therefore continues where it
 stopped. The command also records new and renamed constants, which outdate no run.
 
-A benchmark that is not named keeps the runs of an earlier release, and its table names
-that release.
+A run of an earlier release stays until it is measured again, and its table names that
+release.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         help=f"{', '.join(BENCHMARKS)}; default: all",
     )
     add("--renew", action="store_true", help="discard the stored runs first")
+    add("--default", action="store_true", help="measure only the default settings")
     add("--jobs", type=int, default=2, help="runs at a time (default: %(default)s)")
     add("--pages", action="store_true", help="only regenerate tables and pictures")
     options = parser.parse_args(arguments)
@@ -40,8 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for name in names:
             (FOLDER / f"{name}.json").unlink(missing_ok=True)
     alone = [name for name in names if BENCHMARKS[name].needs_idle_machine]
-    measure_missing([name for name in names if name not in alone], options.jobs)
-    measure_missing(alone, 1)
+    others = [name for name in names if name not in alone]
+    measure_missing(others, options.jobs, only_default=options.default)
+    measure_missing(alone, 1, only_default=options.default)
     for name in names:
         load_results(name).save()
     if missing := [name for name in BENCHMARKS if not load_results(name).is_complete]:

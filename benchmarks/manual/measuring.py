@@ -25,10 +25,15 @@ def _measure_run(name: str, settings: Settings) -> tuple[Figures, float]:
     return BENCHMARKS[name].measure(**settings), (time.monotonic() - begin) / 60.0
 
 
-def measure_missing(names: Sequence[str], num_jobs: int) -> None:
+def measure_missing(names: Sequence[str], num_jobs: int, *, only_default: bool) -> None:
     """Measure the missing runs of some benchmarks, and store each when it ends."""
     results = {name: load_results(name) for name in names}
-    runs = [(name, run) for name in names for run in results[name].list_missing()]
+    runs = [
+        (name, run)
+        for name in names
+        for run in results[name].list_missing()
+        if not only_default or BENCHMARKS[name].is_default(run)
+    ]
     os.environ["OMP_NUM_THREADS"] = "1"
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(num_jobs, context, _prepare_worker)

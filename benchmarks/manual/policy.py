@@ -22,7 +22,7 @@ from typing import Any, TypeAlias
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank import plan
-from fl_lowrank.defaults import MAX_COUNTED_ABSENCE
+from fl_lowrank.defaults import AUTO, MAX_COUNTED_ABSENCE
 from fl_lowrank.downlink.precision import Observations, follows_updates
 from fl_lowrank.model.codec import ModelCodec
 from fl_lowrank.model.shards import shard_bytes
@@ -106,6 +106,12 @@ class Setup:
     observed: Observations = field(default_factory=Observations)
     is_secure: bool = False
     is_small_float64: bool = False
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the run leaves the choice of its compressors to the library."""
+        usual = {"uplink": AUTO, "downlink": AUTO, "preset": "default"}
+        return all(self.arguments.get(name, x) == x for name, x in usual.items())
 
 
 def describe_task(task: federation.Task, settings: federation.Settings) -> Setup | None:

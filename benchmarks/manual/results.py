@@ -31,6 +31,8 @@ TIMES = "\N{MULTIPLICATION SIGN}"
 
 Settings: TypeAlias = Mapping[str, Any]
 Figures: TypeAlias = Mapping[str, float]
+#: A run as its file stores it: settings, figures, minutes, and any earlier release.
+Run: TypeAlias = dict[str, Any]
 
 
 @dataclass(frozen=True)
@@ -53,17 +55,23 @@ class Benchmark:
     needs_idle_machine: bool = False
     describe: Callable[..., Setup | None] = describe_default_run
 
+    def is_default(self, settings: Settings) -> bool:
+        """Return whether a run compresses with the default settings."""
+        setup = self.describe(**settings)
+        return setup is not None and setup.is_default
+
 
 class Results:
     """The stored runs of a benchmark.
 
-    A run is *outdated* if today's policy differs from the one that the file records. It
-    stays readable until the file is written again, since the manual names its release.
+    A run is *outdated* if today's policy differs from the one that the file records.
+    An outdated run of an earlier release stays until it is measured again, and is
+    marked with that release. Any other outdated run goes when the file is written.
     """
 
     def __init__(self, path: Path, benchmark: Benchmark) -> None:
         self._path, self._wanted = path, benchmark.runs
-        self._describe = benchmark.describe
+        self._benchmark = benchmark
         self._policies: list[tuple[Setup | None, Policy]] = []
         stored = json.loads(path.read_text("utf-8")) if path.is_file() else {}
         #: The values that the file records.
@@ -74,16 +82,24 @@ class Results:
             x for x in stored.get("runs", ()) if x["settings"] in self._wanted
         ]
 
-    def _list_current_runs(self) -> list[dict[str, Any]]:
-        return [
-            run
+    def _is_current(self, run: Run) -> bool:
+        policy = self._resolve_policy(run["settings"])
+        return "release" not in run and not list_changes(self.recorded, policy)
+
+    def _get_release(self, run: Run) -> str:
+        return str(run.get("release", self.release))
+
+    def _list_valid_runs(self) -> list[Run]:
+        """Return the current runs, and the outdated ones of earlier releases."""
+        runs = (
+            run if self._is_current(run) else {**run, "release": self._get_release(run)}
             for run in self._runs
-            if not list_changes(self.recorded, self._resolve_policy(run["settings"]))
-        ]
+        )
+        return [run for run in runs if run.get("release") != RELEASE]
 
     def _resolve_policy(self, settings: Settings) -> Policy:
         """Return today's policy of a run; runs with equal setups share one."""
-        setup = self._describe(**settings)
+        setup = self._benchmark.describe(**settings)
         for known, policy in self._policies:
             if known == setup:
                 return policy
@@ -97,28 +113,37 @@ class Results:
 
     def list_missing(self) -> list[Settings]:
         """Return the settings of the runs that are outdated, or were never measured."""
-        measured = [run["settings"] for run in self._list_current_runs()]
+        measured = [run["settings"] for run in self._runs if self._is_current(run)]
         return [settings for settings in self._wanted if settings not in measured]
 
     @property
     def is_complete(self) -> bool:
         """Whether all runs are stored, with today's policy or an earlier release's."""
-        if self.release == RELEASE:
-            return not self.list_missing()
-        return len(self._runs) == len(self._wanted)
+        return len(self._list_valid_runs()) == len(self._wanted)
+
+    def list_releases(self, *, is_default: bool) -> list[str]:
+        """Return the releases of the default's runs, or of other compressed runs."""
+        releases = {
+            self._get_release(run)
+            for run in self._runs
+            if (setup := self._benchmark.describe(**run["settings"])) is not None
+            and setup.is_default == is_default
+        }
+        return sorted(releases)
 
     def add(self, settings: Settings, figures: Figures, minutes: float) -> None:
-        """Add a run, and rewrite the file."""
+        """Add a run in place of an earlier one, and rewrite the file."""
         short = {name: float(f"{value:.6g}") for name, value in figures.items()}
         run = {"settings": settings, "figures": short, "minutes": round(minutes, 2)}
+        others = [x for x in self._list_valid_runs() if x["settings"] != settings]
         self.release = RELEASE
-        self._write([*self._list_current_runs(), run])
+        self._write([*others, run])
 
     def save(self) -> None:
         """Write the valid runs with today's policy, which may have new constants."""
-        self._write(self._list_current_runs())
+        self._write(self._list_valid_runs())
 
-    def _write(self, runs: Iterable[dict[str, Any]]) -> None:
+    def _write(self, runs: Iterable[Run]) -> None:
         self._runs = sorted(runs, key=lambda run: self._wanted.index(run["settings"]))
         self.recorded = self.policy
         groups = (f"{json.dumps(x)}: {json.dumps(y)}" for x, y in self.recorded.items())
@@ -194,7 +219,7 @@ class Results:
         """Return the total duration of the runs."""
         return sum(run["minutes"] for run in self._runs)
 
-    def _find_runs(self, settings: Settings) -> list[dict[str, Any]]:
+    def _find_runs(self, settings: Settings) -> list[Run]:
         return [x for x in self._runs if x["settings"].items() >= settings.items()]
 
 

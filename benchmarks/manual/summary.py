@@ -255,8 +255,10 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
 
 def summarize_releases(results: Mapping[str, Results]) -> str:
     """Return the README's sentence on the releases that the figures come from."""
-    releases = " or ".join(sorted({runs.release for runs in results.values()}))
-    return f"Each linked table names the release that it measured: {releases}.\n"
+    found = {
+        x for runs in results.values() for x in runs.list_releases(is_default=True)
+    }
+    return f"The default was measured with release {' or '.join(sorted(found))}.\n"
 
 
 def summarize_families(results: Mapping[str, Results]) -> str:

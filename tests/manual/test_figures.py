@@ -10,7 +10,7 @@ from PIL import Image
 from benchmarks import __main__ as command
 from benchmarks.manual import pages, picture, training
 from benchmarks.manual.catalog import BENCHMARKS, load_results
-from benchmarks.manual.policy import list_changes, merge_policies
+from benchmarks.manual.policy import Setup, list_changes, merge_policies
 from benchmarks.manual.results import FOLDER, RELEASE, Benchmark, Results, pair_runs
 
 ADVICE = "run python -m benchmarks"
@@ -64,11 +64,16 @@ def test_runs_are_paired_whatever_order_they_end_in(tmp_path: Path) -> None:
     assert Results(path, Benchmark(dict, runs[:2], str)).select("up") == [100.0, 10.0]
 
 
-def test_runs_of_an_earlier_release_stay_until_one_is_measured_again(
+def test_a_run_of_an_earlier_release_stays_until_it_is_measured_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path, runs = tmp_path / "runs.json", [{"seed": 0}, {"seed": 1}]
-    benchmark = Benchmark(dict, runs, str)
+    def describe(preset):
+        return preset and Setup({"preset": preset})
+
+    path = tmp_path / "runs.json"
+    _, default, compact = runs = [{"preset": x} for x in (None, "default", "compact")]
+    benchmark = Benchmark(dict, runs, str, describe=describe)
+    assert list(filter(benchmark.is_default, runs)) == [default]
     for run in runs:
         Results(path, benchmark).add(run, {"up": 1.0}, 0.5)
     monkeypatch.setattr("fl_lowrank.downlink.precision.START_NMSE", 0.5)
@@ -76,12 +81,20 @@ def test_runs_of_an_earlier_release_stay_until_one_is_measured_again(
     path.write_text(path.read_text("utf-8").replace(f'"{RELEASE}"', '"0.1"'), "utf-8")
     results = Results(path, benchmark)
     assert results.is_complete
-    assert (results.select("up"), results.list_missing()) == ([1.0, 1.0], runs)
+    assert results.list_missing() == [default, compact]
+    assert pages.name_releases(results) == "release 0.1"
 
-    results.add(runs[1], {"up": 2.0}, 0.5)
+    results.add(default, {"up": 2.0}, 0.5)
     results = Results(path, benchmark)
-    assert (results.release, results.select("up")) == (RELEASE, [2.0])
-    assert not results.is_complete
+    assert results.is_complete
+    assert (results.select("up"), results.list_missing()) == ([1, 2, 1], [compact])
+    mixed = f"release {RELEASE} for the default, 0.1 for other settings"
+    assert pages.name_releases(results) == mixed
+
+    results.add(compact, {"up": 3.0}, 0.5)
+    results = Results(path, benchmark)
+    assert (results.select("up"), results.list_missing()) == ([1, 2, 3], [])
+    assert pages.name_releases(results) == f"release {RELEASE}"
 
 
 def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,8 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-#: Factors are multiples of its inverse, to keep the manifest short.
-_LEVELS = 1000
+#: The factors below 1, with few digits to keep the manifest short. They are denser near
+#: 1, because a converging run has no later update that is long enough to deliver a cut.
+_FACTORS = (
+    *(k / 1000 for k in range(1000)),
+    *((n - k) / n for n in (10**4, 10**5, 10**6) for k in range(9, 0, -1)),
+)
 #: A norm may exceed its limit by this fraction, which rounding explains.
 _TOLERANCE = 1e-6
 _CHUNK = 1 << 16  # entries whose float64 copy fits the CPU cache
@@ -48,13 +52,12 @@ def find_scale(
     allowed = (1.0 + _TOLERANCE) * limit
     whole = sum_powers(decoded)
 
-    def is_too_long(level: int) -> bool:
-        scale = level / _LEVELS
+    def is_too_long(scale: float) -> bool:
         if least is None:
             return bool((whole * (scale, scale**2) > allowed).any())
         moves = np.maximum(scale * abs(decoded), least)
         return bool((sum_powers(moves) > allowed).any())
 
-    if not is_too_long(_LEVELS):
+    if not is_too_long(1.0):
         return 1.0
-    return bisect_left(range(1, _LEVELS), True, key=is_too_long) / _LEVELS
+    return _FACTORS[bisect_left(_FACTORS, True, lo=1, key=is_too_long) - 1]

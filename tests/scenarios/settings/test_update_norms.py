@@ -8,6 +8,7 @@ from flwr.clientapp.mod import fixedclipping_mod
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg
 
 from fl_lowrank.clients import CompressionMod
+from fl_lowrank.clients.update_scale import find_scale, sum_powers
 from fl_lowrank.defaults import PRESETS
 from fl_lowrank.strategies import Compressed
 from tests.support.list_apps import APIS, ListApp
@@ -128,6 +129,16 @@ def test_mean_of_one_client_is_no_longer_than_its_update(preset):
     for limit, before, after in zip(limits, models, models[1:], strict=False):
         for kind in KINDS:
             assert all(measure_both(after[kind], before[kind]) <= limit[kind]), kind
+
+
+@pytest.mark.parametrize(
+    ("excess", "expected"),
+    [(0.0, 1.0), (2.2e-5, 0.99997), (4.5e-4, 0.9995), (0.0025, 0.997), (1e4, 0.0)],
+)
+def test_a_slight_excess_costs_only_a_slight_cut(excess, expected):
+    """SCAFFOLD stopped 0.15% short of its optimum when every cut was 0.1% or more."""
+    own = draw(0).astype(np.float64)
+    assert find_scale(sum_powers(own), (1.0 + excess) * own) == expected
 
 
 def test_what_is_cut_off_arrives_later():

@@ -17,15 +17,20 @@ START, CHANGE, NOISE = np.random.default_rng(0).normal(size=(3, 80, 60)).astype(
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("second", "spec", "expected"),
-    [(0 * START, "auto", True), (CHANGE, "auto", False), (0 * START, "f16()", False)],
+    ("first", "second", "spec", "expected"),
+    [
+        (START, 0 * START, "auto", True),
+        (0 * START, 0 * START, "auto", True),
+        (START, CHANGE, "auto", False),
+        (START, 0 * START, "f16()", False),
+    ],
 )
-def test_control_variates_tighten_only_the_defaults(second, spec, expected):
+def test_control_variates_tighten_only_the_defaults(first, second, spec, expected):
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), spec, downlink=spec, seed=0)
     app = app_of(lambda arrays, _: {n: x + 0.01 * NOISE for n, x in arrays.items()})
     grid = LoopbackGrid(app, 4)
     requests = record_requests(grid)
-    train(strategy, grid=grid, arrays=record_of(w=START, c=second), num_rounds=2)
+    train(strategy, grid=grid, arrays=record_of(w=first, c=second), num_rounds=2)
     assert (requests[-1].codec == PRECISE_UPLINK) == expected
     assert (
         str(downlink_of(strategy).requirements.spec) == PRECISE_DOWNLINK

@@ -56,7 +56,8 @@ def test_ten_rounds_deviate_by_at_most_a_millionth(name: str, feedback: str) -> 
     assert distance(batchnorm_arrays(), plain.arrays) > 0.05
     assert 0.0 < distance(trained(plain), trained(compressed)) <= TOLERANCE
     for name_, array in batchnorm_arrays().items():
-        assert compressed.arrays[name_].dtype == array.dtype
+        dtype = "float64" if array.dtype == "int64" else array.dtype  # a mean of counts
+        assert compressed.arrays[name_].dtype == dtype
         assert compressed.arrays[name_].shape == array.shape
 
 

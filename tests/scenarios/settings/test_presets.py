@@ -77,8 +77,8 @@ def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_the_error_target_holds_while_all_clients_refine_the_shared_step() -> None:
-    """Small, heavy-tailed updates set a step that is too coarse for the later ones."""
+def test_the_error_target_holds_when_updates_change_their_distribution() -> None:
+    """The step of small, heavy-tailed updates would not suit the later ones."""
     rng, rounds = np.random.default_rng(0), []
 
     def step(arrays, partition):
@@ -90,5 +90,4 @@ def test_the_error_target_holds_while_all_clients_refine_the_shared_step() -> No
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), "waterfill(nmse=0.2)", seed=0)
     model = record_of(w=rng.standard_normal(40_000, "f"))
     train(strategy, app_of(step), arrays=model, num_rounds=5)
-    assert "large-update" in {row["reason"] for row in strategy.ledger.arrays()}
-    assert max(row["nmse"] for row in strategy.ledger.rounds()[2:]) < 0.22
+    assert max(row["nmse"] for row in strategy.ledger.rounds()) < 0.22

@@ -19,7 +19,7 @@ import gc
 import multiprocessing
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -34,7 +34,7 @@ from benchmarks.apps.cnn_client import cnn_arrays
 from benchmarks.speed import time_round_robin
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
-from fl_lowrank.feedback_state.server import ServerFeedbackState
+from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
 from fl_lowrank.flower.sent_model import SentModel
 from fl_lowrank.model.codec import ModelCodec, layout_of
 from fl_lowrank.model.compressed_sum import ParsedUpdate, UpdateSum
@@ -179,9 +179,9 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
     feedback_state = ServerFeedbackState(feedbacks.named("ef"))
     arrays = ArrayRecord(update(0))
     sent = SentModel({"arrays": arrays})
-    matched = []
+    matched, template = [], replace(REQUEST_TEMPLATE, codec=text)
     for i, lossy in enumerate(replies(text)):
-        request = feedback_state.open_request(str(i))
+        request = feedback_state.open_request(str(i), template)
         exact, _ = ModelCodec("identity()").encode({}, {}, fll.rng.stream(0))
         packed = Reply.to(request, update_id=i + 1, lossy=lossy, exact=exact).pack()
         array = Array("uint8", (len(packed),), STYPE, packed)

@@ -162,7 +162,7 @@ def train(folder: Path, missing: list[str]) -> tuple[dict[str, object], str]:
     """Train in a process that lacks some modules; return its summary and its log."""
     code = f"""
 import sys
-import torch, flwr.clientapp, flwr.serverapp.strategy  # they check the system instead
+import filelock, torch, flwr.clientapp, flwr.serverapp.strategy  # they support Windows
 sys.modules.update(dict.fromkeys({missing}))
 from tests.support.portable_run import main
 main({str(folder)!r})

@@ -13,7 +13,7 @@ import pytest
 from flwr.app import Message
 from rich.console import Console
 
-from fl_lowrank.errors import ProtocolError, SettingError
+from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.serialization import unpack
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.requests import Request
@@ -275,9 +275,9 @@ def test_run_fails_if_every_client_fails_without_compression(tmp_path: Path) -> 
 @pytest.mark.slow
 def test_run_fails_if_every_client_diverges(tmp_path: Path) -> None:
     settings = _settings(out=str(tmp_path), lr=1e9, num_rounds=5)
-    with pytest.raises(ProtocolError, match="without a usable reply"):
+    with pytest.raises(SimulationError, match="no client returned a usable update"):
         run_federated(_grid(settings), settings)
-    assert (RunFolder(tmp_path).read("error.json") or {})["type"] == "ProtocolError"
+    assert (RunFolder(tmp_path).read("error.json") or {})["type"] == "SimulationError"
 
 
 @pytest.mark.slow
@@ -337,9 +337,10 @@ def test_rounds_record_the_bytes_of_each_array(uplink: str, tmp_path: Path) -> N
         sizes = entry["array_bytes"]
         names = [name for group in sizes for name in group.split(", ")]
         assert sorted(names) == sorted(shapes)  # each of them, once
-        # The remainder is the headers, and the framing of two payloads.
+        # The remainder is the headers, the framing of two payloads, and the arrays'
+        # names, which a reply lists because its batch counters are integers again.
         rest = entry["bytes_up"] - sum(sizes.values())
-        assert 0 <= rest < NUM_CLIENTS * 200
+        assert 0 <= rest < NUM_CLIENTS * 320
         if uplink == "topk(fraction=0.1)":
             assert sizes["8.weight"] > 4 * 0.1 * NUM_CLIENTS * prod(shapes["8.weight"])
     shown = io.StringIO()

@@ -251,8 +251,13 @@ def make_ledger(num_rounds: int, num_clients: int) -> Ledger:
 
 @pytest.mark.slow
 def test_checkpoints_keep_the_totals_of_rounds_and_not_every_message() -> None:
-    few, many = (sum(map(len, pack(make_ledger(100, n).plain()))) for n in (1, 50))
-    assert many - few < 50 * 20  # the clients' names
+    def measure_clients(num_rounds):
+        ledgers = (make_ledger(num_rounds, n) for n in (1, 50))
+        few, many = (sum(map(len, pack(ledger.plain()))) for ledger in ledgers)
+        return many - few
+
+    # Each client has its name and its usage, whose numbers gain a digit.
+    assert measure_clients(100) - measure_clients(10) < 50 * 20
     ledger = make_ledger(100, 50)
     restored = Ledger.resumed(unpack(b"".join(pack(ledger.plain()))))
     assert restored.rounds() == ledger.rounds()

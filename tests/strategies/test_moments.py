@@ -352,7 +352,7 @@ def test_updates_are_kept_when_moments_are_unusable() -> None:
         record[name] = Array(1e15 * record[name].numpy())
 
     mods = [changing(truncate, 1), CompressionMod(), changing(enlarge, 2)]
-    strategy = make_strategy(moments=True)
+    strategy = make_strategy(moments=True, max_norm=1000)
     with logged() as lines:
         federation.run(strategy, federation.app(mods), num_rounds=2)
     discarded = [line for line in lines if "discarded the moments of" in line]

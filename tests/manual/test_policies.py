@@ -45,6 +45,8 @@ def folder(tmp_path_factory):
     for name in {name for name, _ in RUNS.values()}:
         stored = json.loads((FOLDER / f"{name}.json").read_text("utf-8"))
         stored["policy"] = load_results(name).policy
+        for run in stored["runs"]:
+            run.pop("release", None)
         (folder / f"{name}.json").write_text(json.dumps(stored), "utf-8")
     return folder
 

@@ -75,7 +75,9 @@ def untying(every: int = 1) -> Step:
 def trained(
     names: str, strategy: Compressed, step: Step = tied, untied: Sequence[int] = ()
 ) -> Arrays:
-    start = record_of(**{n: np.zeros(SHAPE, np.float32) for n in names.split()})
+    # Two matrices of zeros would look like a model and its control variate.
+    initial = np.random.default_rng(0).normal(0.0, 0.1, SHAPE).astype(np.float32)
+    start = record_of(**dict.fromkeys(names.split(), initial))
     app = app_of(step, [Untied(untied)])
     result = train(strategy, app, arrays=start, num_rounds=NUM_ROUNDS)
     return {name: a.numpy() for name, a in result.arrays.items()}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from statistics import median
 
 from fl_lowrank.compare import drawing
 from simulations.experiments.families import FAMILIES_LONG
@@ -43,7 +42,6 @@ def measure(setting: str, seed: int, **overrides: str) -> Figures:
         "loss": summary.loss[-1],
         "up": summary.bytes_up,
         "down": summary.bytes_down,
-        "seconds": summary.wall_seconds,
     }
     curve = summary.evaluated_rounds, summary.accuracy, summary.megabytes_sent
     for number, accuracy, megabytes in zip(*curve, strict=True):
@@ -68,7 +66,6 @@ def _format_row(results: Results, setting: str) -> dict[str, str]:
         "Traffic": f"{(up + down) / 1e6:.1f} MB",
         "Uplink ratio": uplink_ratio,
         "Total ratio": total_ratio,
-        "Wall time": f"{median(results.select('seconds', setting=setting)):.0f} s",
     }
 
 

@@ -44,7 +44,7 @@ class Benchmark:
     runs : Sequence[Settings]
         The keyword arguments of ``measure`` for each run, as JSON can store them.
     needs_idle_machine : bool
-        Whether a run measures wall time, so that no other may run beside it.
+        Whether a run measures wall time or uses all cores, so that it must run alone.
     describe : callable
         Takes a run's keyword arguments, and returns its `Setup`; None for plain Flower.
     """

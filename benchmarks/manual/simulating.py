@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tempfile
-import time
 from dataclasses import replace
 from logging import ERROR
 from pathlib import Path
@@ -35,8 +34,6 @@ def simulate_run(
 
 
 def _train_on_ray(run: Run, folder: Path) -> None:
-    """Train with ``flwr run``, and record the wall time, including Ray's start."""
+    """Train with ``flwr run``, on a SuperLink of the run's own."""
     with LocalSuperLink(folder / "superlink.log", import_folder=IMPORT_FOLDER) as link:
-        begin = time.monotonic()
         run_with_flower(link, run, folder, lambda entry: None, Placement())
-        RunFolder(folder).add_wall_seconds(time.monotonic() - begin)

@@ -192,3 +192,26 @@ def test_equal_unchanged_arrays_are_not_derived_from_each_other() -> None:
     for seed in range(5):
         sent = {str(i): noise(seed, (100,)) for i in range(30)}
         assert not derived_from_others(sent, sent, sent)
+
+
+@pytest.mark.parametrize("share", [1.0, 0.5, 0.01])
+@pytest.mark.parametrize("is_added", [False, True])
+def test_scaffold_replies_are_deltas_unless_added_to_the_variate(
+    share: float, is_added: bool
+) -> None:
+    x, variate, step = np.random.default_rng(0).normal(size=(3, 20, 30))
+    change = share * (step / 0.2 - variate)
+    sent = {"w": 10 * x, "c": variate}
+    trained = {"w": 10 * x - step, "c": variate + change if is_added else change}
+    arrays = TrainedArrays(sent, sent, trained, sent.keys())
+    planner = UplinkPlanner(arrays, UplinkSettings(Patterns(), allows_deltas=True), {})
+    assert planner.is_delta("c") != is_added
+
+
+def test_the_deltas_of_tied_weights_are_no_new_variates() -> None:
+    x, step = np.random.default_rng(0).normal(size=(2, 20, 30))
+    sent, trained = dict.fromkeys("ab", 10 * x), dict.fromkeys("ab", step)
+    arrays = TrainedArrays(sent, sent, trained, sent.keys())
+    planner = UplinkPlanner(arrays, UplinkSettings(Patterns(), allows_deltas=True), {})
+    assert planner.is_delta("a")
+    assert planner.is_delta("b")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -24,10 +25,8 @@ from tests.support.small_runs import partition_of, record_of
 pytestmark = pytest.mark.slow
 
 NUM_CLIENTS, NUM_ROUNDS, SHAPE, STEPS, LR = 4, 13, (20, 30), 10, 0.2
-_RNG = np.random.default_rng(0)
-CURVATURES = _RNG.uniform(0.1, 1.0, (NUM_CLIENTS, *SHAPE))
-OPTIMA = 2.0 * _RNG.normal(size=SHAPE) + _RNG.normal(size=(NUM_CLIENTS, *SHAPE))
-OPTIMUM = np.average(OPTIMA, 0, CURVATURES)
+#: Unlike `SHAPE`, this is large enough for a lossy downlink.
+LARGE_SHAPE = 100, 300
 
 Arrays = dict[str, np.ndarray]
 #: Builds the records of a reply from the received model x, the global control variate
@@ -41,7 +40,19 @@ REPLY_FORMATS: dict[str, MakeReply] = {
     "changes": lambda x, c, y, d: {"arrays": y, "control": d},
     "changes of the model, too": lambda x, c, y, d: {"arrays": y - x, "control": d},
     "new values": lambda x, c, y, d: {"arrays": y, "control": c + d},
+    "new values, and changes of the model": lambda x, c, y, d: {
+        "arrays": y - x,
+        "control": c + d,
+    },
 }
+
+
+@cache
+def draw_problem(shape: tuple[int, ...]) -> tuple[np.ndarray, np.ndarray]:
+    """Return the curvatures and the optima of the clients' quadratic losses."""
+    rng = np.random.default_rng(0)
+    curvatures = rng.uniform(0.1, 1.0, (NUM_CLIENTS, *shape))
+    return curvatures, 2.0 * rng.normal(size=shape) + rng.normal(size=curvatures.shape)
 
 
 def app_of(make_reply: MakeReply, compressed: bool) -> ClientApp:
@@ -53,12 +64,13 @@ def app_of(make_reply: MakeReply, compressed: bool) -> ClientApp:
         x, global_control = (
             message.content[k]["w"].numpy() for k in ("arrays", "control")
         )
-        local = np.zeros(SHAPE)
+        curvatures, optima = draw_problem(x.shape)
+        local = np.zeros(x.shape)
         if "own" in context.state:
             local = context.state["own"]["w"].numpy()
         y = x.astype(np.float64)
         for _ in range(STEPS):
-            gradient = CURVATURES[partition] * (y - OPTIMA[partition])
+            gradient = curvatures[partition] * (y - optima[partition])
             y -= LR * (gradient - local + global_control)
         change = (x - y) / (STEPS * LR) - global_control
         context.state["own"] = record_of(w=local + change)
@@ -81,7 +93,7 @@ class Scaffold(FedAvg):
     def configure_train(self, server_round, arrays, config, grid):
         self.model = arrays["w"].numpy()
         if server_round == 1:
-            self.control = np.zeros(SHAPE, np.float32)
+            self.control = np.zeros_like(self.model)
         messages = list(super().configure_train(server_round, arrays, config, grid))
         for message in messages:
             control = record_of(w=self.control)
@@ -94,7 +106,7 @@ class Scaffold(FedAvg):
         model, control = (
             np.mean([c[k]["w"].numpy() for c in contents], 0) for k in records
         )
-        self.control = control + (0 if self.way == "new values" else self.control)
+        self.control = control + (0 if "new values" in self.way else self.control)
         if "model" in self.way:
             model += self.model
         return record_of(w=model), MetricRecord()
@@ -106,13 +118,17 @@ def scaffold(reply_format: str) -> Scaffold:
     return strategy
 
 
-def measure_error(reply_format: str, strategy: Strategy) -> float:
+def measure_error(
+    reply_format: str, strategy: Strategy, shape=SHAPE, num_rounds=NUM_ROUNDS
+) -> float:
     """Train, and return the distance to the optimum relative to its norm."""
     app = app_of(REPLY_FORMATS[reply_format], isinstance(strategy, Compressed))
     grid = LoopbackGrid(app, NUM_CLIENTS)
-    arrays = record_of(w=np.zeros(SHAPE, np.float32))
-    found = strategy.start(grid, arrays, num_rounds=NUM_ROUNDS).arrays["w"].numpy()
-    return float(np.linalg.norm(found - OPTIMUM) / np.linalg.norm(OPTIMUM))
+    arrays = record_of(w=np.zeros(shape, np.float32))
+    found = strategy.start(grid, arrays, num_rounds=num_rounds).arrays["w"].numpy()
+    curvatures, optima = draw_problem(shape)
+    optimum = np.average(optima, 0, curvatures)
+    return float(np.linalg.norm(found - optimum) / np.linalg.norm(optimum))
 
 
 @pytest.mark.parametrize("reply_format", REPLY_FORMATS)
@@ -121,6 +137,12 @@ def test_scaffold_finds_the_optimum(reply_format: str) -> None:
     assert (
         measure_error(reply_format, Compressed(scaffold(reply_format), seed=0)) < 1e-3
     )
+
+
+@pytest.mark.parametrize("reply_format", REPLY_FORMATS)
+def test_the_errors_of_the_downlink_do_not_add_up(reply_format: str) -> None:
+    strategy = Compressed(scaffold(reply_format), seed=0)
+    assert measure_error(reply_format, strategy, LARGE_SHAPE, num_rounds=30) < 1e-3
 
 
 def test_a_second_record_can_have_its_own_compressor() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 import os
 import time
@@ -15,7 +16,8 @@ from .results import Figures, Settings
 
 
 def _prepare_worker() -> None:
-    """Use one thread, and keep an optimizer's imports out of the first run's time."""
+    """Use one thread and a quiet log, and keep imports out of the first run's time."""
+    logging.getLogger("flwr").setLevel(logging.WARNING)
     torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1)]).step()
 

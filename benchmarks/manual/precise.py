@@ -35,6 +35,8 @@ SENSITIVE_TASKS = "regression", *sensitive_tasks.TASKS
 _SECTIONS = {"segmentation": "accuracy-and-traffic", "shakespeare": "large-fleets"}
 #: The tasks that are scored by a loss; the others are scored in points.
 LOSS_TASKS = "regression", "codebook"
+#: This task's gaps scatter by 0.5 points, so five seeds could not test the goal.
+_LORA_SEEDS = range(SEEDS.start, SEEDS.start + 30)
 #: The preset's goal: how much worse than the control it may be, and its total ratio.
 _MAX_POINTS, _MAX_LOSS_PERCENT, _MIN_RATIO = 0.3, 1.5, 4.0
 
@@ -127,7 +129,7 @@ PRECISE = Benchmark(
         for task in TASKS
         for method in METHODS
         if task in SENSITIVE_TASKS or method != "default"
-        for seed in SEEDS
+        for seed in (_LORA_SEEDS if task == "lora" else SEEDS)
     ],
     tabulate,
     describe=describe,

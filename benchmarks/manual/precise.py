@@ -35,7 +35,7 @@ SENSITIVE_TASKS = "regression", *sensitive_tasks.TASKS
 _SECTIONS = {"segmentation": "accuracy-and-traffic", "shakespeare": "large-fleets"}
 #: The tasks that are scored by a loss; the others are scored in points.
 LOSS_TASKS = "regression", "codebook"
-#: This task's gaps scatter by 0.5 points, so five seeds could not test the goal.
+#: This task's gaps scatter by over 0.5 points, so five seeds could not test the goal.
 _LORA_SEEDS = range(SEEDS.start, SEEDS.start + 30)
 #: The preset's goal: how much worse than the control it may be, and its total ratio.
 _MAX_POINTS, _MAX_LOSS_PERCENT, _MIN_RATIO = 0.3, 1.5, 4.0
@@ -113,7 +113,7 @@ def tabulate(results: Results) -> str:
         (*headings, "Total ratio, default", "Total ratio, precise"),
         (_format_row(results, task) for task in TASKS),
     )
-    missed = ", ".join(f"`{task}`" for task in TASKS if not meets_goal(results, task))
+    missed = " and ".join(f"`{task}`" for task in TASKS if not meets_goal(results, task))
     scope = f"Except on {missed}" if missed else "On each task"
     return (
         f"{table}\n{scope}, `precise` is within {_MAX_POINTS} pp or "

@@ -20,11 +20,11 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from pathlib import Path
 from threading import Lock
 from typing import Any
 
 import numpy as np
+import psutil
 import torch
 from flwr.app import (
     ArrayRecord,
@@ -43,6 +43,7 @@ from flwr.serverapp.strategy import FedAvg
 from sklearn.datasets import load_digits
 from torch import nn
 
+from benchmarks.tools.peak_memory import measure_peak_bytes
 from fl_lowrank.clients import CompressedClient, CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -235,15 +236,12 @@ def measure_server(num_clients: int, compresses: bool) -> float:
             pipe.send_bytes(pickle.dumps((cid, name, ins)))
             return pipe.recv()
 
-    def read_kilobytes(field: str) -> int:
-        return int(Path("/proc/self/status").read_text().split(field)[1].split()[0])
-
     proxies = [Proxy(i, lambda *a, i=i: call(i, *a)) for i in range(num_clients)]
-    before, rng = read_kilobytes("VmRSS:"), np.random.default_rng(0)
+    before, rng = psutil.Process().memory_info().rss, np.random.default_rng(0)
     initial = [rng.standard_normal(shape, np.float32) for shape in SHAPES]
     size = sum(x.nbytes for x in initial)
     run_server(proxies, initial, 3, compresses=compresses)
-    return (read_kilobytes("VmHWM:") - before) * 1024 / size
+    return (measure_peak_bytes() - before) / size
 
 
 def compare_memory(num_clients: int) -> None:

@@ -113,7 +113,9 @@ def tabulate(results: Results) -> str:
         (*headings, "Total ratio, default", "Total ratio, precise"),
         (_format_row(results, task) for task in TASKS),
     )
-    missed = " and ".join(f"`{task}`" for task in TASKS if not meets_goal(results, task))
+    missed = " and ".join(
+        f"`{task}`" for task in TASKS if not meets_goal(results, task)
+    )
     scope = f"Except on {missed}" if missed else "On each task"
     return (
         f"{table}\n{scope}, `precise` is within {_MAX_POINTS} pp or "

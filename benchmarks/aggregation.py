@@ -32,6 +32,7 @@ from rich.table import Table
 import fl_lowrank as fll
 from benchmarks.apps.cnn_client import cnn_arrays
 from benchmarks.speed import time_round_robin
+from benchmarks.tools.peak_memory import measure_peak_bytes
 from fl_lowrank import feedback as feedbacks
 from fl_lowrank.errors import CompressionError, quiet
 from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE, ServerFeedbackState
@@ -170,7 +171,7 @@ class PeakRecordingFedAvg(FedAvg):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """See `FedAvg`."""
-        self.peak = _peak_bytes()
+        self.peak = measure_peak_bytes()
         return super().aggregate_train(server_round, replies)
 
 
@@ -209,19 +210,12 @@ def peak_models(text: str) -> tuple[float, float]:
     become_server(1)
     inner = PeakRecordingFedAvg()
     run = server_round(text, inner)
-    before = _peak_bytes(reset=True)
+    gc.collect()
+    Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+    before = measure_peak_bytes()
     run()
-    return (inner.peak - before) / MODEL_BYTES, (_peak_bytes() - before) / MODEL_BYTES
-
-
-def _peak_bytes(*, reset: bool = False) -> int:
-    """Return this process's peak resident set size since the last reset."""
-    if reset:
-        gc.collect()
-        Path("/proc/self/clear_refs").write_text("5")
-    status = Path("/proc/self/status").read_text()
-    (line,) = (line for line in status.splitlines() if line.startswith("VmHWM"))
-    return 1024 * int(line.split()[1])
+    after = measure_peak_bytes()
+    return (inner.peak - before) / MODEL_BYTES, (after - before) / MODEL_BYTES
 
 
 def measure(texts: Sequence[str], turns: int) -> list[Row]:

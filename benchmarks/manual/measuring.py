@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import multiprocessing
 import os
 import time
@@ -11,20 +10,23 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 
 import torch
 
+from fl_lowrank.errors import quiet
+
 from .catalog import BENCHMARKS, load_results
 from .results import Figures, Settings
 
 
 def _prepare_worker() -> None:
-    """Use one thread and a quiet log, and keep imports out of the first run's time."""
-    logging.getLogger("flwr").setLevel(logging.WARNING)
+    """Use one thread, and keep an optimizer's imports out of the first run's time."""
     torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1)]).step()
 
 
 def _measure_run(name: str, settings: Settings) -> tuple[Figures, float]:
     begin = time.monotonic()
-    return BENCHMARKS[name].measure(**settings), (time.monotonic() - begin) / 60.0
+    with quiet():
+        figures = BENCHMARKS[name].measure(**settings)
+    return figures, (time.monotonic() - begin) / 60.0
 
 
 def measure_missing(names: Sequence[str], num_jobs: int, *, only_default: bool) -> None:

@@ -245,7 +245,7 @@ def measure_threads(model: Synthetic | Pretrained, uplink: str, threads: int) ->
         middle = time.perf_counter()
         ModelCodec.decode(data, layout_of(update))
         found = [middle - begin, time.perf_counter() - middle]
-        seconds[count] = list(map(min, seconds.get(count, found), found))
+        seconds[count] = list(map(min, seconds.get(count, found), found, strict=True))
     table = Table("Wall time", "1 thread (s)", f"{threads} threads (s)", "Ratio")
     rows = zip(("encoding", "decoding"), seconds[1], seconds[threads], strict=True)
     for what, one, more in rows:

@@ -71,7 +71,7 @@ def read_federation_size(federations: Mapping[str, Any]) -> object:
             home = Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser()
             text = (home / "config.toml").read_text("utf-8")
             federations = tomllib.loads(text).get("superlink", {})
-        except (OSError, RuntimeError, ValueError):  # Flower cannot read it either
+        except OSError, RuntimeError, ValueError:  # Flower cannot read it either
             return None
     flat = flatten(federations)
     return flat.get(f"{flat.get('default')}.options.num-supernodes")

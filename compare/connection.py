@@ -120,7 +120,7 @@ class RemoteClients:
         try:
             self._channels[index].send(request)
             return self._channels[index].receive()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             # The command reports a crash better, with its exit code and output.
             time.sleep(_EXIT_SECONDS)
             abort_run(f"{self._names[index]} ended before the server had finished")
@@ -157,13 +157,13 @@ def serve_requests(
     """Connect to the server, and answer its requests until it disconnects."""
     try:
         channel = Channel(Client((_HOST, port), authkey=job.secret))
-    except (EOFError, ConnectionError):  # a script reconnects after the server's end
+    except EOFError, ConnectionError:  # a script reconnects after the server's end
         raise SystemExit from None
     channel.send(index)
     while True:
         try:
             request = channel.receive()
-        except (EOFError, ConnectionError):  # the command reports the server's crash
+        except EOFError, ConnectionError:  # the command reports the server's crash
             raise SystemExit from None
         if request is None:
             return

@@ -54,7 +54,9 @@ class DiLoCo(FedAvgM):
         after = self.momentum_vector
         if arrays is None or after is None:
             return arrays, metrics
-        change = after if before is None else map(np.subtract, after, before)
+        change = (
+            after if before is None else map(np.subtract, after, before, strict=True)
+        )
         ahead = self.server_learning_rate * self.server_momentum
         pairs = zip(arrays.items(), change, strict=True)
         self.current_arrays = ArrayRecord(

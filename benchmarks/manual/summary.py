@@ -114,7 +114,9 @@ def list_typical_outcomes(results: Mapping[str, Results]) -> dict[str, list[Outc
 
 def _describe_variants(runs: Results, title: str) -> list[str]:
     ratios = [runs.compute_ratio("up", "down", task=task) for task in training.TASKS]
-    return _format_outcomes(title, list(map(Outcome, ratios, training.list_gaps(runs))))
+    return _format_outcomes(
+        title, list(map(Outcome, ratios, training.list_gaps(runs), strict=True))
+    )
 
 
 def _describe_new_clients(runs: Results, title: str) -> list[str]:

@@ -64,7 +64,7 @@ class ReferenceSlot(Slot):
             locked_files.make_folder(shared, durable=self._durable)
             with locked_files.locked(shared / LOCK, self._patience):
                 self._link_to_shared(client_state, link, shared / link.name)
-        except (OSError, ProtocolError):  # no hard link or no lock: keep a private copy
+        except OSError, ProtocolError:  # no hard link or no lock: keep a private copy
             self._model_slot(link).save(_shared_part(client_state))
         if not link.exists():  # on a full disk the previous reference is kept
             return

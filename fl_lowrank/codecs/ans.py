@@ -101,7 +101,7 @@ def ans_decode(
     words = np.frombuffer(data + bytes(-len(data) % 4), dtype="<u4").astype(np.uint32)
     try:
         symbols = _decode_words(words, weights, count)
-    except (KeyboardInterrupt, SystemExit, MemoryError):
+    except KeyboardInterrupt, SystemExit, MemoryError:
         raise
     except BaseException as error:  # a Rust panic does not derive from Exception
         raise WireError(

@@ -235,7 +235,7 @@ def can_set_chunks() -> bool:
         probe = copy_with_chunks(Array("uint8", (2,), NUMPY, b"ab"), 1)
         if [bytes(vars(x)["data"]) for x in probe.children.values()] == [b"a", b"b"]:
             return True
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         pass  # the cache or the chunks have another form
     warn_missing(f"Array.{_CHUNK_CACHE}", _LARGE_CHUNKS)
     return False
@@ -329,7 +329,7 @@ def is_undelivered(grid: Any, message_id: str) -> bool:
         run_id = grid.run.run_id
         request = PullObjectRequest(node=grid.node, run_id=run_id, object_id=message_id)
         return bool(grid._runtime_client.PullObject(request).object_found)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         warn_missing("HttpGrid._runtime_client.PullObject", _NO_DELIVERY_WAIT)
         return False
 

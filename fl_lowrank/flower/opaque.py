@@ -33,5 +33,5 @@ def unwrap_opaque(x: NDArray[Any]) -> Array | None:
     try:
         dtype, shape, stype = json.loads(header)
         return Array(dtype, tuple(shape), stype, body[len(header) + 1 :].tobytes())
-    except (RecursionError, TypeError, ValueError):
+    except RecursionError, TypeError, ValueError:
         return None

@@ -45,7 +45,7 @@ def to_record(
             else:
                 return None
         views_of(record)  # checks the sizes
-    except (InputError, TypeError, ValueError, WireError):
+    except InputError, TypeError, ValueError, WireError:
         return None
     return record
 

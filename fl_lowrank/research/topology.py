@@ -222,7 +222,7 @@ def _ends(edge: Sequence[int]) -> Edge:
     """Convert an edge of NumPy, PyTorch or Python integers to a pair of ints."""
     try:
         first, second = map(operator.index, edge)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         msg = f"topology: expected edges of two integers each, found {edge!r}"
         raise SettingError(msg) from None
     return first, second

@@ -81,7 +81,7 @@ def returns_probability(model: nn.Module, x: Tensor) -> bool:
                     p.add_(noise.to(p), alpha=sign * scale)
             try:
                 output = call_model(model, x)
-            except (AssertionError, ValueError):
+            except AssertionError, ValueError:
                 continue  # the model rejects such weights, as a negative variance
             finally:
                 load_state(model, state)

@@ -320,7 +320,9 @@ def _restore_into(current: Any, saved: Any) -> Any:
     elif type(current) in (list, tuple) and isinstance(saved, list | tuple):
         # Earlier releases saved tuples as lists.
         kind = tuple if isinstance(saved, tuple) else type(current)
-        return kind(map(_restore_into, chain(current, repeat(None)), saved))
+        return kind(
+            map(_restore_into, chain(current, repeat(None)), saved, strict=False)
+        )
     return saved
 
 

@@ -137,7 +137,7 @@ def unpack_commit(commit: str, folder: Path) -> None:
         subprocess.run(
             [*git, "cat-file", "-e", commit], check=True, capture_output=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(
             f"needs git and the commit {commit}; use a clone with the whole history "
             "(git fetch --unshallow)"

@@ -53,7 +53,7 @@ def list_changes(released):
     for name, old in released.items():
         try:
             new = names.find_signature(name)
-        except (AttributeError, ImportError):
+        except AttributeError, ImportError:
             yield f"{name} is gone"
         else:
             yield from (f"{name}: {x}" for x in names.list_breaking_changes(old, new))

@@ -52,9 +52,9 @@ def test_partitions_are_disjoint_and_reproducible(scheme: str) -> None:
     assert min(len(part) for part in parts) >= MIN_PARTITION_SIZE
     load_partition.cache_clear()
     again = partition_dataset(_partitioning(scheme=scheme), NUM_CLIENTS)
-    assert all(map(np.array_equal, parts, again))
+    assert all(map(np.array_equal, parts, again, strict=True))
     other = partition_dataset(_partitioning(scheme=scheme, seed=1), NUM_CLIENTS)
-    assert not all(map(np.array_equal, parts, other))
+    assert not all(map(np.array_equal, parts, other, strict=True))
 
 
 @pytest.mark.parametrize(
@@ -199,4 +199,11 @@ def test_an_unlucky_draw_by_class_is_repeated_and_announced():
     with share_partitions([(settings.partitioning, 16)]):
         *_, note = list_partition_notes(settings, 16)
     assert f"took {num_retries + 1} attempts" in note
-    assert all(map(np.array_equal, parts, partition_dataset(settings.partitioning, 16)))
+    assert all(
+        map(
+            np.array_equal,
+            parts,
+            partition_dataset(settings.partitioning, 16),
+            strict=True,
+        )
+    )

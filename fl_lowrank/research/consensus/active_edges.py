@@ -51,7 +51,7 @@ def whole_number(value: object, least: int) -> int | None:
             number = numbers.parse_int(value)
         else:
             number = operator.index(cast("SupportsIndex", value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return number if number >= least else None
 

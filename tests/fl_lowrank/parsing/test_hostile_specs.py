@@ -241,7 +241,7 @@ def test_random_specs_parse_or_raise_a_spec_error() -> None:
         for reader in (fll.parse, fll.parse_rules):
             try:
                 result = reader(spec)
-            except (SpecError, SettingError):
+            except SpecError, SettingError:
                 continue
             num_parsed += 1
             for compressor in (

@@ -214,7 +214,9 @@ def _list_changes(record: Record, call: Call, last: Call | None) -> list[float]:
     """Return by how much a round has moved the global model, and the client's own."""
     models = {0: create_model(record.app)} | record.models
     earlier = [x for round_, x in models.items() if round_ <= call.completed_rounds]
-    changes = [*filter(None, map(_compute_rms, earlier, earlier[1:]))][-1:]
+    changes = [*filter(None, map(_compute_rms, earlier, earlier[1:], strict=False))][
+        -1:
+    ]
     if last is not None:
         gap = max(call.completed_rounds - last.completed_rounds, 1)
         changes.append(_compute_rms(call.sent, last.sent) / gap)

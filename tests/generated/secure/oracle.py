@@ -64,7 +64,9 @@ def check_rounds(federation: Federation) -> Iterator[str]:
     numbers = {round_.number for round_ in rounds}
     require(len(numbers) == len(app.rounds), "a round is missing", numbers)
     for before, after in pairwise(rounds):
-        is_kept = all(map(_is_same, app.arrays, after.model, before.next_model))
+        is_kept = all(
+            map(_is_same, app.arrays, after.model, before.next_model, strict=False)
+        )
         require(is_kept, "the model is not the strategy's", f"round {after.number}")
     for round_ in rounds:
         yield from _check_round(app, round_)

@@ -88,7 +88,7 @@ def test_no_reply_is_longer_than_the_clients_update(preset, api, seed):
     def fit(model, client, round_):
         pairs = list(zip(KINDS, model[:-1], strict=True))
         after = [take_step(kind, x, seed, client, round_) for kind, x in pairs]
-        limits[client] = [*map(compute_limits, after, model)]
+        limits[client] = [*map(compute_limits, after, model, strict=False)]
         return [*after, np.array([client])]
 
     def aggregate(model, replies, _):

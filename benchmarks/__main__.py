@@ -8,8 +8,6 @@ A run of an earlier release stays until it is measured again, and its table name
 release.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 

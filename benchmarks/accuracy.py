@@ -7,8 +7,6 @@ missed. Every change of a default is judged by this benchmark: tune on the seeds
 100 (``--first-seed 0``), and report on the default seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

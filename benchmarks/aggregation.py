@@ -12,8 +12,6 @@ multiples of the float32 model. It is reported up to the point where Flower's st
 receives the mean, and for the complete round. The exit code is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

@@ -9,8 +9,6 @@ The CNN and ResNet-18 need the data folder (see `tasks.real_models`); without it
 the digits CNN is measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

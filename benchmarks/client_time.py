@@ -10,8 +10,6 @@ round is not measured, because PyTorch loads much of its code on first use.
 The exit code is 1 if the target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -9,8 +9,6 @@ plain Flower and with a preset, where that limit matters most:
 - ``privacy``: Flower's client-side clipping. Both runs draw the same noise.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from logging import ERROR

@@ -8,8 +8,6 @@ gradients. Times are the CPU time of the fastest step, so other load on the mach
 little effect.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import math

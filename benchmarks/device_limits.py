@@ -6,8 +6,6 @@ each direction, with the first seed. Accuracies are means of the last five round
 with one seed sample the same clients, and a run takes up to a minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

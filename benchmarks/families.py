@@ -10,8 +10,6 @@ points, the ledger's mean NMSE, and the compression ratio. The runs of one seed 
 their data, their sampled clients, their batches and their initial model.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The clients and data of a task of `benchmarks.accuracy`, and how they train."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -7,8 +7,6 @@ number of rounds by which the compressed run trails. It needs ``transformers`` a
 ``peft``.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import math

@@ -14,8 +14,6 @@ million weights, with plain Flower, the defaults, and ``replays=True``.
 in the last five of 15 rounds, and a client's time includes its training.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -5,8 +5,6 @@ the fragment that the server has just averaged, and return the next one. All rat
 against plain Flower with one fragment in each message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from dataclasses import replace

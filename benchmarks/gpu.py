@@ -4,8 +4,6 @@ The command runs the main GPU tests, times the default uplink of a ResNet-18 on 
 and the GPU, and trains three rounds on Ray. A fallback to the CPU counts as a failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import platform

@@ -6,8 +6,6 @@ also shows the noise control of ``fl-lowrank compare``, which only rounds the up
 and plain Flower with another order of the batches.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence

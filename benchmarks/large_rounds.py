@@ -6,8 +6,6 @@ for two cores. The machine must otherwise be idle. The text is Tiny Shakespeare,
 the folder that ``FL_LOWRANK_DATA`` names.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -8,8 +8,6 @@ protobuf messages: those of ``start_server``, or the content of each ``Message``
 clients run in another process.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

@@ -5,8 +5,6 @@ ends, with ten million weights and no training. ``python -m benchmarks secure`` 
 the `TASKS`.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -5,8 +5,6 @@ load themselves. ``python -m benchmarks.limits regression`` trains a linear mode
 clients nearly solve in each round. Both compare some settings with plain Flower.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 from collections.abc import Callable, Mapping, Sequence

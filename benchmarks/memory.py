@@ -16,8 +16,6 @@ residuals in the Context, for comparison with the default for a model of this si
 The exit code is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

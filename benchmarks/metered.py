@@ -6,8 +6,6 @@ first leaves the node idle. The overhead of an exchange is what a further round 
 a run, without its arrays and without the polling in that time.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -7,8 +7,6 @@ rounds with and without compression, for several sensitivities. Both runs sample
 same clients and the same noise.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from statistics import fmean

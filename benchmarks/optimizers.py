@@ -6,8 +6,6 @@ It prints the accuracy lost after selected rounds, in percentage points. The bas
 the same run with ``identity()``, which samples the same clients.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections.abc import Callable, Sequence

@@ -12,8 +12,6 @@ with those of bitsandbytes.
 pins NumPy 1 but runs on NumPy 2, so install it with ``pip install --no-deps nncodec``.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -17,8 +17,6 @@ The benchmark needs ``transformers`` and ``peft``. The image task reads CIFAR-10
 ``FL_LOWRANK_DATA``, or downloads it.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import sys

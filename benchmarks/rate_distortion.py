@@ -12,8 +12,6 @@ NMSE of 1e-4 takes at most 6.8 bits. Fast packing, used instead of exact entropy
 may add 2%. The exit code is 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -8,8 +8,6 @@ for each request, so only its difference between the rows matters. The machine m
 otherwise be idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

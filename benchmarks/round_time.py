@@ -8,8 +8,6 @@ break-even speed leaves out what Flower spends on moving and storing large messa
 which `benchmarks.large_rounds` measures.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -11,8 +11,6 @@ process. They add noise instead of training, so no dataset limits their number. 
 are CPU times outside the ClientApp, and the RAM excludes the clients' Contexts.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

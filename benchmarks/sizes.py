@@ -7,8 +7,6 @@ Times are the best of five runs with PyTorch's default threads, and have no targ
 CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -10,8 +10,6 @@ A second table varies the number of cells around the point where decoding fails.
 exit code is 1 if a sum is not exact, or if an undecodable sum raises no error.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

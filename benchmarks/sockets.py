@@ -9,8 +9,6 @@ excluded. ``--trip 50`` adds 50 ms of round-trip latency. The way ``FedAvg`` is
 ``uplink=None``, which differs from plain Flower only by cutting arrays above 256 KiB.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

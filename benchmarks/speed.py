@@ -12,8 +12,6 @@ several widths. Compressors that are not registered are skipped. The exit code i
 target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -9,8 +9,6 @@ With the default options, ``--dataset`` peaks at 2.5 times the file's size, and 
 ``--rows 200 --columns 20000`` at 4 times. The numbers have four decimals.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import tempfile

@@ -4,8 +4,6 @@ Each app trains a small classifier on its own data. Half of the apps are stable;
 others have a learning rate at which rounding changes the outcome.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import tempfile

@@ -13,8 +13,6 @@ plain Flower, relative to the latter's squared distance to the initial model.
 ``--threads`` instead compares the wall time of the codec with one and more threads.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """The client side: mods that compress updates or mix models, and their storage."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING

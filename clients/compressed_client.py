@@ -1,7 +1,5 @@
 """`CompressedClient`: `CompressionMod` for clients of Flower's legacy API."""
 
-from __future__ import annotations
-
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary

@@ -4,8 +4,6 @@ An app may load a frozen backbone once, and ignore the more precise copies that 
 If the difference counted as an update, it would move the server's copy in every round.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

@@ -5,8 +5,6 @@ state. Each solution is warm-started from the previous one. If the client's stat
 lost, the weights are lost too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from logging import WARNING

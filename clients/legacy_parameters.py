@@ -1,7 +1,5 @@
 """Gives the code below a mod access to a legacy client's ``get_parameters``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

@@ -1,7 +1,5 @@
 """Reads a device's byte limits, and refuses the messages that exceed them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

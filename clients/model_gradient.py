@@ -1,7 +1,5 @@
 """Builds the gradient function for importance weights from a PyTorch model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial

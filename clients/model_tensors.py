@@ -1,7 +1,5 @@
 """Finds the tensors of a PyTorch model that belong to the arrays of a message."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

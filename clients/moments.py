@@ -8,8 +8,6 @@
     content["moments"] = moments_of(optimizer, model)
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -8,8 +8,6 @@ still downloads the arrays that differ from the server's. It downloads the whole
 if ``get_parameters`` fails, after a resume, and with ``registration=False``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

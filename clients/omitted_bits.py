@@ -4,8 +4,6 @@ Under secure aggregation the server may ask for them in a second request, which 
 process may serve. The next masked reply replaces them.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Literal
 

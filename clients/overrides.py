@@ -1,7 +1,5 @@
 """Where `fl_lowrank.compare` changes and observes the clients of an unchanged app."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ never do, since a layer that the client keeps for itself resembles nothing. A re
 refused if any other array in it may be a personal one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Logs a client's message once per run, even if each call has a new process."""
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping
 from logging import WARNING
 from typing import Any, Literal

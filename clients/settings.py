@@ -1,7 +1,5 @@
 """Checks and converts the arguments of `CompressionMod`, without importing PyTorch."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from io import BytesIO

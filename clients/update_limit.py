@@ -4,8 +4,6 @@ An update is first encoded as the server has asked. If that reply is too large, 
 update is encoded again with `Budget`, and the residual keeps what is left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -6,8 +6,6 @@ the update, so the server multiplies what it decodes by this factor; see
 `Manifest.scales`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Any
 

@@ -3,8 +3,6 @@
 Scripts and notebooks call `compare_app`, which returns a `Comparison`.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING

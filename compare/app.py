@@ -1,7 +1,5 @@
 """An app's components and run config, from its ``pyproject.toml`` or from objects."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import re

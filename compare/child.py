@@ -1,7 +1,5 @@
 """The entry point of each process of a run."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

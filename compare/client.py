@@ -1,7 +1,5 @@
 """Calls an app's clients, with compression and a paired random state."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

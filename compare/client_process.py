@@ -1,7 +1,5 @@
 """The process of one client script, or of all simulated clients."""
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

@@ -1,7 +1,5 @@
 """`Comparison`: the runs of an app, and their output as text, JSON and plots."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict, dataclass

@@ -1,7 +1,5 @@
 """Run configs, node configs and federations, in the forms that Flower reads."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -3,8 +3,6 @@
 Both ends prove that they know the job's secret before they unpickle anything.
 """
 
-from __future__ import annotations
-
 import pickle
 import socket
 import time

@@ -1,7 +1,5 @@
 """What the name of a metric tells: which change is a loss, and what it measures."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Plotting helpers shared by all figures."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

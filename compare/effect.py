@@ -1,7 +1,5 @@
 """What one setting changes: statistics over pairs of a plain and a compressed run."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Tells the effect of a setting on one metric from noise."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import pairwise

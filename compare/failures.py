@@ -1,7 +1,5 @@
 """Describes the errors and warnings of an app."""
 
-from __future__ import annotations
-
 import dis
 import logging
 import re

@@ -1,7 +1,5 @@
 """The legend and the task line of a figure, and other text that users have chosen."""
 
-from __future__ import annotations
-
 import functools
 import textwrap
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A `LoopbackGrid` that calls clients in turn, and records each call."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter, deque

@@ -5,8 +5,6 @@ the Python processes that a script starts. It imports only the standard library,
 those start quickly. A guarded function calls its handler, or else ends the run.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """`Job`: what the processes of one run are told."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Fits the text of a comparison to the terminal, which would break it inside words."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import textwrap

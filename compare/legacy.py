@@ -1,7 +1,5 @@
 """The parts of a paired run that concern Flower's legacy API."""
 
-from __future__ import annotations
-
 import concurrent.futures
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """The runs of a comparison, from which its verdicts, text and plots derive."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

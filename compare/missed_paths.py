@@ -1,7 +1,5 @@
 """Recognizes an app that reads from the current folder, above its own."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

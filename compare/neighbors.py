@@ -4,8 +4,6 @@ Each run gets a copy of the small ones, and links to the others. Parent folders 
 huge, so every search has a limit.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The advice of a report: the costliest arrays, and the lines that an app lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ it therefore replaces a few attributes of Flower's classes, and sets the overrid
 our strategies and clients.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The modules ``overrides`` of our strategies and clients make this unnecessary there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import wraps

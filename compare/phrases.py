@@ -1,7 +1,5 @@
 """Puts the figures of a verdict into words."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The plots of a comparison."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The progress of a run, on standard error."""
 
-from __future__ import annotations
-
 import sys
 import time
 

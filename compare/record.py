@@ -1,7 +1,5 @@
 """What is observed in one run of an app."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field

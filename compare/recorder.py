@@ -1,7 +1,5 @@
 """`Recorder`: reads rounds, metrics and CPU times from a running app."""
 
-from __future__ import annotations
-
 import re
 import time
 import zlib

@@ -1,7 +1,5 @@
 """`compare_app`: chooses the runs of a comparison, and starts them one by one."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """An app that consists of scripts, and the commands that start them."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

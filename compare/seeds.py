@@ -1,7 +1,5 @@
 """The random state that paired runs have in common."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterator

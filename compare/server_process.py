@@ -1,7 +1,5 @@
 """The process of a run's server, which also records the run."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

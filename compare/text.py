@@ -1,7 +1,5 @@
 """A comparison as text: the table, how far to trust it, and what to do next."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """The verdict on each setting, and the exceeded tolerances."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ Absolute paths into the folder lead into the copy if they come from ``__file__``
 or node config, a script's arguments, or the objects passed to ``compare_app``.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

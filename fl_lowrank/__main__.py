@@ -11,8 +11,6 @@
     python -m fl_lowrank --model update.pt --bandwidth 20Mbit    transfer times
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

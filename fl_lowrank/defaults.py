@@ -12,8 +12,6 @@ uplink without error feedback, or that of a client which rarely returns.
 After any change of these values, ``python -m benchmarks`` measures them again.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple, Self
 

@@ -18,8 +18,6 @@ and what was found. Where the remedy does not follow from that, they also sugges
 All of these exceptions are subclasses of ``ValueError``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from logging import WARNING, getLogger

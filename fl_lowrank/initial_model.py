@@ -3,8 +3,6 @@
 A client imports this module for every message, so PyTorch is imported only in a call.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 A mod imports this module before it imports PyTorch.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

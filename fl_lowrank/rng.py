@@ -11,8 +11,6 @@ numbers are identical on every device, thread count and release, and client and 
 can reproduce the same draws. They are not cryptographically secure.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 

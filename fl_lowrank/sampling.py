@@ -1,7 +1,5 @@
 """Deterministic subsampling of an array's entries, for cheap statistics."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import lru_cache

@@ -18,8 +18,6 @@ exponential warm-up of the sparsity is used in Y. Lin, S. Han, H. Mao, Y. Wang, 
 Dally, "Deep Gradient Compression", ICLR 2018, arXiv 1712.01887, section 3.4.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from abc import ABC, abstractmethod

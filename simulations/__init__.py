@@ -1,7 +1,5 @@
 """A Flower app for experiments with the library: data, models and commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """``python -m simulations``: the same as ``fl-lowrank simulate``, in a clone."""
 
-from __future__ import annotations
-
 import sys
 
 from .main import start

@@ -1,7 +1,5 @@
 """A client's samples, with the server's classes, form and scaling."""
 
-from __future__ import annotations
-
 import functools
 from logging import ERROR
 

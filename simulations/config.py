@@ -4,8 +4,6 @@
 because Flower rejects keys that are not listed there.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

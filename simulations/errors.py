@@ -1,7 +1,5 @@
 """The exception of the simulations, and helpers for its messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import TypeVar

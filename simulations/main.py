@@ -1,7 +1,5 @@
 """``fl-lowrank simulate``: dispatch on the first word of the command line."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The ServerApp: model, strategy, centralized evaluation and result files."""
 
-from __future__ import annotations
-
 import logging
 import random
 from contextlib import nullcontext

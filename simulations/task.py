@@ -1,7 +1,5 @@
 """The settings that federated and decentralised training share."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from .data import DATASETS

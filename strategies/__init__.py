@@ -1,7 +1,5 @@
 """The server side: strategy and Grid wrappers, other strategies, and the ledger."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING

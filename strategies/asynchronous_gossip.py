@@ -1,7 +1,5 @@
 """`AsynchronousGossip`: each node trains and contacts a neighbor at its own pace."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from logging import INFO

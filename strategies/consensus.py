@@ -1,7 +1,5 @@
 """`Consensus`: decentralized training by averaging with neighbors in a graph."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from logging import INFO, WARNING
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`DiLoCo`: federated averaging with Nesterov momentum on the server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

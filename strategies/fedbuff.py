@@ -1,7 +1,5 @@
 """`FedBuff`: asynchronous federated learning with buffered aggregation."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`Gossip`: decentralized training by pairwise averaging over random edges."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from logging import INFO
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Where `fl_lowrank.compare` changes and observes the server of an unchanged app."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ In a clone, an import hook finds modules such as `fl_lowrank.strategies.ledger`,
 would know nothing about them. Errors name the files of the clone.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -4,8 +4,6 @@ pytest reads this file before it starts its workers, so PyTorch and Flower, whic
 seconds to import, are imported where tests run.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import logging

@@ -4,8 +4,6 @@
 inside the current one. It has its own Flower, and shares all other packages.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """The app's settings of PyTorch and NumPy do not affect the library, or vice versa."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Iterator

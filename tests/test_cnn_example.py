@@ -1,7 +1,5 @@
 """The CNN example in ``examples/quickstart`` learns with compressed updates."""
 
-from __future__ import annotations
-
 import functools
 import tomllib
 

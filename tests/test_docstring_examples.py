@@ -4,8 +4,6 @@ pytest's own collection of doctests would load a second copy of each module, und
 name of its folder.
 """
 
-from __future__ import annotations
-
 import doctest
 import importlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each ``__all__`` is sorted and complete, and public names are documented."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import importlib.util

@@ -3,8 +3,6 @@
 The tests are slow because ``transformers`` and ``peft`` take 10 s to import.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import tomllib

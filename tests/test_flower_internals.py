@@ -4,8 +4,6 @@
 ``HttpGrid`` that the non-blocking pull uses.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import subprocess

@@ -4,8 +4,6 @@ Runs on Ray with these releases are in ``scenarios/settings/test_ray.py`` (oldes
 and ``test_wheel.py`` (newest).
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """The examples meet the requirements of Flower Hub."""
 
-from __future__ import annotations
-
 import zipfile
 from io import BytesIO
 

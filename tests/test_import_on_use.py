@@ -1,7 +1,5 @@
 """A process imports only what it uses. These tests count modules in new processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@
 A new module of `fl_lowrank` fails the test until it is added to `TIERS`.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The tests raise audit events themselves, so no request is made even if the guard fails.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

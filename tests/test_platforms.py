@@ -1,7 +1,5 @@
 """The package installs and runs on other platforms than x86-64 Linux."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

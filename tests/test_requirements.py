@@ -1,7 +1,5 @@
 """The dependencies in pyproject.toml match what the sources import."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

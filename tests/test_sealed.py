@@ -5,8 +5,6 @@ of the Dockerfile in docs/how-to/containers.md. It runs once with the installed 
 and once with a vendored copy of fl-lowrank.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ one, but not the repository. The app then runs on Ray, with the newest Flower if
 environment exists.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

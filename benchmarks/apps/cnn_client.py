@@ -1,7 +1,5 @@
 """A client that trains the CNN on random data, and records its time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Its client fine-tunes all weights of a language model, with two AdamW steps per 
 Only a compressed run imports fl-lowrank, so that the import counts as its cost.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 That benchmark measures imports, so each function imports what only some apps use.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

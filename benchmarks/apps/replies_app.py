@@ -1,7 +1,5 @@
 """The Flower app of `benchmarks.replies`: one client answers many small requests."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Flower app that `benchmarks.sockets` deploys, for any number of arrays."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """All benchmarks of the manual, by the names of their files in ``docs/results``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from .comparison import COMPARISON

@@ -3,8 +3,6 @@
 Run ``python -m benchmarks.manual.compare_output`` after a change to the report.
 """
 
-from __future__ import annotations
-
 from fl_lowrank.compare import compare_app
 
 from .results import ROOT

@@ -4,8 +4,6 @@ All methods use plain Flower's learning rate. For top-k and PowerSGD, the quanti
 the scope are those with the least error per byte on an update of seed 0.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

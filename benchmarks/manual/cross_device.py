@@ -1,7 +1,5 @@
 """Accuracy and traffic on the tasks of `benchmarks.tasks.fleet_tasks`."""
 
-from __future__ import annotations
-
 from .. import accuracy, federation
 from ..tasks.fleet_tasks import TASKS
 from .policy import Setup, describe_task

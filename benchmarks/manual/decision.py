@@ -1,7 +1,5 @@
 """The tables and the estimates with which the guide answers "Will it help me?"."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from statistics import fmean, median

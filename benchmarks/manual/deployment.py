@@ -1,7 +1,5 @@
 """The duration of a round and the bytes on a socket, with a real SuperLink."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The runs of ``fl-lowrank simulate families-long`` on Ray, and the README's figure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fl_lowrank.compare import drawing

@@ -1,7 +1,5 @@
 """Fine-tuning: all weights of a vision transformer, and the example app."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Error, size and accuracy of first messages; see `tasks.pretrained_cnns`."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """What a round costs if SuperNodes start a real process for each message."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from math import prod

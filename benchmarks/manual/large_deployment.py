@@ -1,7 +1,5 @@
 """Round times of a large model on a real SuperLink: `benchmarks.large_rounds`."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Accuracy and traffic of the defaults on the tasks of `tasks.large_tasks`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """Links from generated text to the sections that show the measurements."""
 
-from __future__ import annotations
-
 #: The linked sections of ``docs/benchmarks.md``. The others are in ``docs/results``.
 _MAIN_SECTIONS = (
     *("summary", "where-the-default-loses-accuracy", "the-three-families"),

@@ -1,7 +1,5 @@
 """The stored tasks on which the default misses the README's bound."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import fmean
 from typing import NamedTuple

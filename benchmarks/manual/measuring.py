@@ -1,7 +1,5 @@
 """Measures the runs that the results lack, in parallel processes."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import time

@@ -1,7 +1,5 @@
 """Strategies for which the manual recommends ``feedback="plain"``."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Writes the stored results into the README, the manual and the pictures."""
 
-from __future__ import annotations
-
 import re
 
 from .catalog import BENCHMARKS, load_results

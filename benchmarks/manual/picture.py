@@ -1,7 +1,5 @@
 """Draws the comparison: quality against total traffic, with one panel per task."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from itertools import groupby

@@ -6,8 +6,6 @@ wherever they are tested, and the targets that they select only where the app ha
 detected trait.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """The precise preset beside the default and the noise control, on sensitive tasks."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from .. import accuracy, federation, limits

@@ -1,7 +1,5 @@
 """Accuracy under local differential privacy: the task of `benchmarks.noise`."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from flwr.clientapp.mod import LocalDpMod

@@ -1,7 +1,5 @@
 """RAM and CPU time with large models: runs of `benchmarks.whole_model`."""
 
-from __future__ import annotations
-
 from functools import partial
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """A benchmark of the manual, and the file with its runs' policy and figures."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Accuracy and traffic of a small CNN, if four of 8 to 40 clients train in a round."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from .. import accuracy, federation

@@ -1,7 +1,5 @@
 """Accuracy and traffic under SecAgg+, on the tasks of `benchmarks.legacy_secure`."""
 
-from __future__ import annotations
-
 from .. import federation, legacy_secure
 from .policy import Setup
 from .results import (

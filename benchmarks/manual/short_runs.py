@@ -1,7 +1,5 @@
 """Both presets in runs that end while the accuracy still rises steeply."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from .. import accuracy

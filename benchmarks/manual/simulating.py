@@ -1,7 +1,5 @@
 """Run a row of an experiment of ``fl-lowrank simulate``, with or without Ray."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import replace
 from logging import ERROR

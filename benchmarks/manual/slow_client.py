@@ -1,7 +1,5 @@
 """The rounds to which a client contributes if its first one exceeds the timeout."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The headline results, round times and costs; each links to its evidence."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import starmap

@@ -1,7 +1,5 @@
 """Accuracy and traffic on the tasks of `benchmarks.tasks.table_tasks`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from .. import accuracy, federation

@@ -1,7 +1,5 @@
 """The runs of ``fl-lowrank simulate tradeoff``, without Ray, and their figure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Accuracy and traffic of the defaults: the tasks of `benchmarks.accuracy`."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from .. import accuracy

@@ -1,7 +1,5 @@
 """Runs of ``fl-lowrank simulate`` to convergence, without Ray."""
 
-from __future__ import annotations
-
 from simulations.experiments import EXPERIMENTS
 
 from .policy import Setup

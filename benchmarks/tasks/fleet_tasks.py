@@ -3,8 +3,6 @@
 On such tasks, a residual that is never delivered shows as lost accuracy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The models of `benchmarks.whole_model`, and their local training."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 

@@ -5,8 +5,6 @@ those of the small tasks. Of a pretrained model, only the last block and a new h
 trained and exchanged; the block's inputs are cached in the temporary folder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial

@@ -8,8 +8,6 @@ S. P. Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Federat
 Learning", ICML 2020, arXiv 1910.06378; option II.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from statistics import fmean

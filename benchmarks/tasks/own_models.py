@@ -1,7 +1,5 @@
 """Methods that send different models to their clients, as accuracy tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """What a new client's copy of a pretrained CNN predicts. The models are downloaded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

@@ -12,8 +12,6 @@ text   distilgpt2 on speeches of ten roles of Shakespeare, the text of
 ====== =============================================================================
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ train on Fashion-MNIST and CIFAR-10, except ``digits-cnn``, which uses scikit-le
 digits.
 """
 
-from __future__ import annotations
-
 import os
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The clients of paired runs; `benchmarks.fleet` adds this file to earlier commits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

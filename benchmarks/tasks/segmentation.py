@@ -4,8 +4,6 @@ Images are reduced to 16 x 16 pixels. A pixel that is brighter than the dataset'
 belongs to one of three classes, by the kind of item, and any other to the background.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tasks whose final score is sensitive to the compression error."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ On such tables, an error that is tiny against the norm of the weights can change
 predictions. The scikit-learn models are in float64, and the networks are in float32.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace

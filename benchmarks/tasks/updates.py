@@ -1,7 +1,5 @@
 """Input tensors for the benchmarks: synthetic ones, and real client updates."""
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Measure the peak RAM of this process, on any operating system."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Measure the CPU time and the RAM of other processes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Earlier commits run this file too. Except for `pair_sampling`, it therefore impo
 what release 0.15 has.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import logging

@@ -6,8 +6,6 @@ feedback. NNCodec's quantization parameter is discrete, so its size is interpola
 the error that fl-lowrank has reached in the same round.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

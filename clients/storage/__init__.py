@@ -8,8 +8,6 @@ until the SuperNode or the simulation exits. `choose` selects a backend if the a
 not. The server has no influence on the location: no message contains a path.
 """
 
-from __future__ import annotations
-
 from .base import Home, Slot, client_key
 from .default import ContextHome, choose, home_of
 from .file import FileHome

@@ -1,7 +1,5 @@
 """The interface of storage backends for client state."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
 from typing import Literal, TypeAlias

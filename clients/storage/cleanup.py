@@ -1,7 +1,5 @@
 """Remove the files of old runs when a client starts a new run."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

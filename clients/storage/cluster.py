@@ -5,8 +5,6 @@ all machines. Flower's Context is sent with the message. A folder must be shared
 a marker file verifies.
 """
 
-from __future__ import annotations
-
 import secrets
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Our records in Flower's Context, and the automatic choice of a storage backend."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

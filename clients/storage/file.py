@@ -1,7 +1,5 @@
 """`FileHome`, which stores client state in one folder per client."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

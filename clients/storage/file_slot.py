@@ -1,7 +1,5 @@
 """Read and write the files that hold one client's state for one run."""
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping

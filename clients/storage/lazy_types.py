@@ -3,8 +3,6 @@
 An app builds its backend in every process, even for a message without a request.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from fl_lowrank.runtime.lazy_names import import_on_use

@@ -1,7 +1,5 @@
 """Private folders and files, and file locks that are released when the holder dies."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

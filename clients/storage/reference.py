@@ -6,8 +6,6 @@ file. The contents therefore exist as long as any client needs them, even if pro
 are killed. On file systems without hard links, each client has a copy.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Temporary folders for client state in simulations, removed when no longer in use."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import re

@@ -21,8 +21,6 @@ R. Bamler, "Understanding entropy coding with asymmetric numeral systems (ANS)",
 arXiv 2201.01741 (constriction).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -13,8 +13,6 @@ format starts with the byte 68, followed by::
                its stream
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from numpy.typing import NDArray

@@ -8,8 +8,6 @@ to the mean gap that this costs less than 0.01%. All cells from the last one on 
 escape symbol, and the excess is coded in a separate stream.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

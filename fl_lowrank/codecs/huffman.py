@@ -5,8 +5,6 @@ reduced to a hash table of 64 entries and a minimum match of seven bytes, becaus
 data has almost no matches, and each would cost more than it saves.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import zstandard
 from numpy.typing import NDArray

@@ -17,8 +17,6 @@ integer number of bits, such as 0.5%, 1% or 2%. With reduced ``patience``, forma
 always replaces format 3, which is up to 2% shorter, and format 4 must save 10%.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -6,8 +6,6 @@ varints (seven bits per byte, least significant first), with zigzag encoding for
 values. Raw tensor entries are little-endian, without a header.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

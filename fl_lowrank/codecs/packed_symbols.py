@@ -19,8 +19,6 @@ All other vectors are encoded directly with `symbols`. This format starts with t
     byte       0: the rest is Huffman coded; 1: the rest is a `symbols` stream
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Only the encoder uses this module; the decoder reads the chosen table from the stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

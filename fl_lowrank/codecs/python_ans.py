@@ -8,8 +8,6 @@ A stream is an array of words: first the words that the encoder has flushed, the
 state, least significant word first and without leading zero words.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 
 import numpy as np

@@ -16,8 +16,6 @@ S. W. Golomb, "Run-length encodings", 1966; R. F. Rice, "Some practical universa
 noiseless coding techniques", JPL 79-22, 1979.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

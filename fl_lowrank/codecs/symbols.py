@@ -10,8 +10,6 @@ The first byte identifies one of three formats:
 The encoder picks the shortest format. An empty vector encodes to no bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar

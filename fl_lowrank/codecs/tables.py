@@ -23,8 +23,6 @@ P. Elias, "Universal codeword sets and representations of the integers",
 IEEE Transactions on Information Theory, 1975.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate

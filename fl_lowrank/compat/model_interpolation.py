@@ -7,8 +7,6 @@ survives training, and the server moved its own array towards the clients' copy 
 remaining fraction. A resumed run keeps using the last reported fractions.
 """
 
-from __future__ import annotations
-
 import torch
 
 from ..downlink.delta import apply_delta

@@ -1,7 +1,5 @@
 """Decoding of any payload, and validation helpers shared by all compressors."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """Parsing, decoding and summation of the payloads of any compressor."""
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Sequence
 from contextlib import nullcontext

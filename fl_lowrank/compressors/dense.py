@@ -4,8 +4,6 @@ Wire cost: 8, 16, 32 or 64 bits per entry for `Identity`, depending on the input
 dtype, and 16 bits for `F16`, plus about 12 bytes of framing.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

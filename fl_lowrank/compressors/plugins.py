@@ -12,8 +12,6 @@ import::
     fl_lowrank.register(Thirds)
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -5,8 +5,6 @@ first use. This module therefore imports no compressor, and one compressor can u
 decode the payloads of another.
 """
 
-from __future__ import annotations
-
 import re
 from collections import UserDict
 from collections.abc import Iterator, MutableMapping

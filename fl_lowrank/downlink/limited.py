@@ -3,8 +3,6 @@
 The server knows what the client then holds, so later deltas deliver the rest.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ its result. The proof depends on the arrays themselves: an old copy of a state f
 would hold a stored token too, and logs and file names show fingerprints.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Iterable

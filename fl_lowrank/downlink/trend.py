@@ -4,8 +4,6 @@ Clients can read the step. It is therefore measured on models that the strategy 
 published, and never on replies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

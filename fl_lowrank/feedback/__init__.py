@@ -32,8 +32,6 @@ sent later; ``h``, and the ``mem`` of the other methods, stay unchanged. ``share
 what the receiver adds to ``S``, the aggregated feedback state of all clients.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from ..errors import SettingError, SpecError

@@ -3,8 +3,6 @@
 This module also has `Plain` and `EF`, which need no state on the receiver.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Per-array error feedback, selected by name patterns: `ByName`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """EF21 and EF21-SGDM, in which client and server track the same update estimate."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar

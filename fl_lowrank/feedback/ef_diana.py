@@ -1,7 +1,5 @@
 """Error feedback combined with a DIANA shift: `EFDiana`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

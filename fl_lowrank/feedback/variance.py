@@ -1,7 +1,5 @@
 """DIANA and DASHA, which reduce the variance of unbiased compressors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar
 

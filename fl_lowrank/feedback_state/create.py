@@ -1,7 +1,5 @@
 """Creates the server's error-feedback state for the ``memory`` setting."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeAlias, cast, get_args

@@ -1,7 +1,5 @@
 """Mode ``per-node``: the server keeps a copy of each client's state on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from logging import WARNING

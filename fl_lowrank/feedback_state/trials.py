@@ -4,8 +4,6 @@ A residual of the abandoned trial can be far larger than the updates of the next
 The server compares the models, because clients receive only approximations of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self

@@ -10,8 +10,6 @@ resets the state of all clients, and continues the run.
 A run that has neither a checkpoint nor a folder uses `TemporaryVectors` instead.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress

@@ -9,8 +9,6 @@ If a Flower release bypasses the interceptor, the method blocks as usual. Its re
 are still returned, and a warning is logged once.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from copy import copy

@@ -15,8 +15,6 @@ Flower reads the variable when it is imported, and so misses a value that the ap
 This module does not import PyTorch, since every reply of a client passes through it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

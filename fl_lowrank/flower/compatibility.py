@@ -5,8 +5,6 @@ can stand in, the caller logs `warn_missing` and continues. Otherwise the caller
 `missing_error`. Both name the last Flower release that is known to work.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cache

@@ -7,8 +7,6 @@ below, by `arriving` and by `lazy_record`.
 ``tests/test_flower_internals.py`` removes each name in turn.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence

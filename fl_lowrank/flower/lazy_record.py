@@ -8,8 +8,6 @@ The record is Flower's own ``ArrayRecord``, and holds Flower's own ``Array`` obj
 Only its private dictionary is replaced, so an app cannot tell it from any other record.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     Callable,
     ItemsView,

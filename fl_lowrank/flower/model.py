@@ -1,7 +1,5 @@
 """The arrays of a message, named across its records."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import copy
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Reads ``.npy`` data without trusting its header."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from io import BytesIO
 from math import prod

@@ -4,8 +4,6 @@ The wrapped array describes itself, so it passes through codecs, references and 
 state like any other integer array, and is unwrapped where an Array is built.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

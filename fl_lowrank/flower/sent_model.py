@@ -1,7 +1,5 @@
 """The model of a request, and the layout of a reply to that request."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

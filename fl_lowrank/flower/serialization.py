@@ -8,8 +8,6 @@ and returns to its device if the machine has that device.
 Unlike pickle, reading executes no code.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -4,8 +4,6 @@ Both ends cut the request's model down to these slices. From there on, the reply
 ordinary update of that smaller model.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 from numpy.typing import NDArray

@@ -8,8 +8,6 @@ The estimate describes a deployment even in a simulation. It therefore assumes t
 messages can be cut into chunks, and never asks the installed Flower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import Literal, NamedTuple

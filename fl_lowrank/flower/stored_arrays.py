@@ -1,7 +1,5 @@
 """Keeps a model that will probably not be needed again out of the server's RAM."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import SupportsBytes, TypeAlias

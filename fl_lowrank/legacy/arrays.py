@@ -1,7 +1,5 @@
 """Converts between the unnamed tensors of the legacy API and named arrays."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby

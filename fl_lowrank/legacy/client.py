@@ -1,7 +1,5 @@
 """The legacy ``Client`` methods of `CompressedClient`."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from functools import lru_cache

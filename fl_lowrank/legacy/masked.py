@@ -9,8 +9,6 @@ Nothing here sees a client's update: all results are functions of the masked rep
 of what the server has sent.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from io import BytesIO

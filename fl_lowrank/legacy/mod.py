@@ -4,8 +4,6 @@ Flower puts the fields of a ``FitIns`` into records named ``fitins.parameters`` 
 ``fitins.config``, and likewise for other instructions and for results.
 """
 
-from __future__ import annotations
-
 import re
 from copy import copy, deepcopy
 from logging import WARNING

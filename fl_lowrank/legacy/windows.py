@@ -13,8 +13,6 @@ All steps work on chunks. They use integers, and single IEEE operations on float
 they give the same bits on every platform.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

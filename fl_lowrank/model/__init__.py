@@ -1,7 +1,5 @@
 """Encodes, decodes and sums the update of a complete model as one byte string."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy_names import build_dir, import_on_use, locate_names

@@ -18,8 +18,6 @@ of whole rows and columns may be the byte 255 and two index sets, the first with
 length. As single entries, columns would take up to a bit per entry of the array.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

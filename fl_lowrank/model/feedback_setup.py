@@ -1,7 +1,5 @@
 """Checks that an error-feedback method is compatible with a model's compressors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ..feedback import Feedback, check_pair

@@ -13,8 +13,6 @@ tensor, the table is::
 A group that is larger than a shard is written as several groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Groups of tensors that are encoded together, and how groups are split."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

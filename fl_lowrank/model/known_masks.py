@@ -4,8 +4,6 @@ Each request lists the digests of the masks that the server has kept. A client t
 needs no state, and a lost message cannot make the two ends disagree.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

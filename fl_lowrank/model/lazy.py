@@ -4,8 +4,6 @@
 The latter two return a plain dict if all tensors are in RAM, as for a small model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial

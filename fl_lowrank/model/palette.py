@@ -3,8 +3,6 @@
 The payload holds the distinct values, and an entropy-coded index for each entry.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -5,8 +5,6 @@ also the frozen ones. With a compressed downlink that rounding error is new in e
 round. If it counted as an update, frozen weights would drift on the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

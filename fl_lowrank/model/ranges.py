@@ -5,8 +5,6 @@ The mean of the clients' arrays lies within such a range too, and operations suc
 server clamps the decoded arrays to the ranges that the clients report.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias

@@ -1,7 +1,5 @@
 """Reads an encoded update; `group_table` describes the format."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from torch import Tensor

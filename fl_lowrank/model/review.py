@@ -4,8 +4,6 @@ Updates, deltas of the global model and the initial model all pass `encode_and_r
 It changes only what the review has found, so all other rules of a spec string hold.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress

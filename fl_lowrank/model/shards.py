@@ -12,8 +12,6 @@ one model plus twice the method's state.
 docs/how-to/operations.md lists the cases in which shards do not bound the RAM.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from logging import INFO

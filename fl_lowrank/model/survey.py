@@ -1,7 +1,5 @@
 """One pass over an update that gathers what the encoder must know of all tensors."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial

@@ -4,8 +4,6 @@ A model may have one tensor under two names, like GPT-2's embedding and output l
 `survey` detects ties by value in every update, so an app may untie tensors at any time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import chain
 

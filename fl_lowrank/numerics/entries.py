@@ -3,8 +3,6 @@
 Everything runs on the device of its input.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from functools import lru_cache

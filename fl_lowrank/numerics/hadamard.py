@@ -37,8 +37,6 @@ N. Ailon, B. Chazelle, "The fast Johnson-Lindenstrauss transform", SIAM J. Compu
 (random signs before a Hadamard transform).
 """
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 

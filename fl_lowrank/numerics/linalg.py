@@ -4,8 +4,6 @@ Everything runs on the device of its input. 16-bit tensors are computed in float
 since neither the CPU nor CUDA can factorize them.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from functools import reduce

@@ -6,8 +6,6 @@ minimum distortion", IRE Trans. Inf. Theory 1960). For a log-concave density, th
 of levels is unique (P. Fleischer, 1964).
 """
 
-from __future__ import annotations
-
 import math
 from decimal import Context, Decimal, localcontext
 from functools import lru_cache

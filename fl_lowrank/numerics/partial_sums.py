@@ -6,8 +6,6 @@ same type are merged, which can fail only for sums of sketches. Third, they are 
 the sum, which cannot fail.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -12,8 +12,6 @@ identical bits. `exact_product` therefore first rounds the operands to so few bi
 every partial sum is exact in float64.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -6,8 +6,6 @@ W. H. Press et al., "Numerical Recipes", section 6.4 (the continued fraction of 
 incomplete beta function).
 """
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Normalization of typographic characters, as pasted from documents, to ASCII."""
 
-from __future__ import annotations
-
 import unicodedata
 
 _QUOTES = "\"'`"

@@ -1,7 +1,5 @@
 """Lenient parsing of command-line flags and values, for `argparse`."""
 
-from __future__ import annotations
-
 import re
 import sys
 from argparse import ArgumentParser, ArgumentTypeError

@@ -1,7 +1,5 @@
 """Lenient matching of names: ``TopK``, ``top-k`` and ``top_k`` are equivalent."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from difflib import get_close_matches

@@ -6,8 +6,6 @@ Ambiguous input is rejected: ``0,01``, ``1,000``, and ``1.000`` where an integer
 expected.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

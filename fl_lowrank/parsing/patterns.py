@@ -1,7 +1,5 @@
 """Validation of name patterns against the arrays of a model, before training."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches

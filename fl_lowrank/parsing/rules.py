@@ -11,8 +11,6 @@ network, so they are parsed and never evaluated. Those sent to clients contain n
 schedules, because the server resolves them first; see `scheduled`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

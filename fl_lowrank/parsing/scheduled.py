@@ -1,7 +1,5 @@
 """Compressors and rules whose settings change from round to round."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from ..compressors import plugins

@@ -20,8 +20,6 @@ Python's `ast` is not used because it cannot parse input such as
 ``topk(1%) -> natural``, and its errors do not say what is missing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """Parsing of settings given as Python values or as strings, as in a run config."""
 
-from __future__ import annotations
-
 import math
 import operator
 import os
@@ -9,7 +7,16 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, fields
 from numbers import Real
 from pathlib import Path
-from typing import SupportsIndex, TypeVar
+from types import NoneType
+from typing import (
+    ForwardRef,
+    SupportsIndex,
+    TypeAliasType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+)
 
 from ..errors import SettingError, require_at_least
 from . import names, numbers
@@ -214,15 +221,33 @@ class Setting:
 
 def settings_of(name: str, cls: type) -> dict[str, Setting]:
     """Describe the fields of a dataclass that spec strings call ``name``."""
-    found = {}
-    for f in fields(cls):
-        kind = f.type.__name__ if isinstance(f.type, type) else str(f.type)
-        found[f.name] = Setting(
+    return {
+        f.name: Setting(
             name,
             f.name,
-            frozenset(part.strip() for part in kind.split("|")),
+            _name_types(f.type),
             f.default,
             f.metadata.get("choices", ()),
             "bytes" in f.name,
         )
-    return found
+        for f in fields(cls)
+    }
+
+
+def _name_types(annotation: object) -> frozenset[str]:
+    """Return the names of the types in a union, which may be written as a string."""
+    match annotation:
+        case TypeAliasType():
+            return _name_types(annotation.__value__)
+        case ForwardRef():
+            return _name_types(annotation.__forward_arg__)
+        case str():
+            parts = annotation.split("|")
+            return frozenset(part.strip().rpartition(".")[2] for part in parts)
+        case type():
+            return frozenset(
+                {"None" if annotation is NoneType else annotation.__name__}
+            )
+    if get_origin(annotation) is Union:
+        return frozenset().union(*map(_name_types, get_args(annotation)))
+    return frozenset({str(annotation)})

@@ -6,8 +6,6 @@ The others follow from order and shape. A *reading* of the list gives each retur
 array the received arrays that it may stand for.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Only the server knows a cause. It replaces the reason's explanation in the ledge
 the log, and is never sent.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from .rules import Reason

@@ -1,7 +1,5 @@
 """The bytes that each array takes in a message, with the plan that explains them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

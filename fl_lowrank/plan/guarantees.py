@@ -4,8 +4,6 @@ The positions of zeros cost at most a bit per entry, and almost nothing while th
 not change.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that compare the arrays of a reply, by a small sample of each."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

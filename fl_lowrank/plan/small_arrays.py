@@ -3,8 +3,6 @@
 Such arrays are often no weights at all, but thresholds, priors or statistics.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import accumulate

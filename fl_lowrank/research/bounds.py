@@ -22,8 +22,6 @@ NeurIPS 2017, arXiv 1610.02132. S. Horvath et al., "Natural Compression", 2019, 
 1905.10988.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@ covered. These learning rates are conservative, often 10 to 50 times smaller tha
 best one, so use them as a starting point for tuning.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

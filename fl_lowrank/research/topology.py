@@ -4,8 +4,6 @@ Any undirected networkx graph or edge list can be used; the constructors here co
 graphs common in the consensus literature. Vertices are the clients' partition IDs.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Iterable, Sequence

@@ -9,8 +9,6 @@ A forked child reads the blocks that it has inherited, and writes to a file of i
 The parent does not reuse the space of those blocks until the child has exited.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

@@ -10,8 +10,6 @@ Settings that all threads share, such as the default dtype and the precision of 
 products, are never changed; the library works with any of their values.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Callable, Iterator

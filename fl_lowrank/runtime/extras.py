@@ -1,7 +1,5 @@
 """Import of optional dependencies, with an error that names the extra to install."""
 
-from __future__ import annotations
-
 import importlib
 import json
 from contextlib import suppress

@@ -6,8 +6,6 @@ states are CPU tensors, and so are decoded tensors. Only ``CompressedMean.decode
 returns its result on MPS.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, ParamSpec, TypeVar

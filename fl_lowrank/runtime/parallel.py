@@ -5,8 +5,6 @@ threads is ``torch.get_num_threads()``, which is 1 in Ray's simulated clients, s
 they share their cores.
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator

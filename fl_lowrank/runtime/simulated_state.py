@@ -4,8 +4,6 @@ Flower does not tell clients that a run has ended, and their processes may serve
 runs. The server of a simulation is on the same machine, so it removes their folder.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import weakref

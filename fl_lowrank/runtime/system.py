@@ -4,8 +4,6 @@ No other module of the library checks the operating system. File locks are not h
 because the ``filelock`` package provides them on all systems.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import mmap

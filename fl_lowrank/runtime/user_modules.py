@@ -1,7 +1,5 @@
 """Import the user's own Python files."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import sys

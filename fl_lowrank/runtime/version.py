@@ -4,8 +4,6 @@ Flower requires the version as a literal in that file. A vendored copy has neith
 file nor package metadata, so vendoring replaces this module with a constant.
 """
 
-from __future__ import annotations
-
 import tomllib
 from contextlib import suppress
 from importlib import metadata

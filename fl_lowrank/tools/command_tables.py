@@ -1,7 +1,5 @@
 """The tables that the command ``fl-lowrank`` prints for its parsed options."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

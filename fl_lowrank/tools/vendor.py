@@ -5,8 +5,6 @@ The app then contains all sources, so the machines that run it need only the pac
 used even where another release of fl-lowrank is installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import importlib.util

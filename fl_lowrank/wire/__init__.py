@@ -1,7 +1,5 @@
 """The wire format: serialization of payloads, requests and replies."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ..runtime.lazy_names import build_dir, import_on_use

@@ -4,8 +4,6 @@ A message consists of two magic bytes, the format version, a body, and the CRC-3
 three. The CRC detects corruption but not tampering.
 """
 
-from __future__ import annotations
-
 import functools
 from io import BufferedIOBase
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Exit codes, output folder flags and argument checks shared by the commands."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The console of all commands."""
 
-from __future__ import annotations
-
 from rich.console import Console
 
 

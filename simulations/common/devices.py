@@ -1,7 +1,5 @@
 """The device on which a process trains, and why a GPU cannot be used."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Make code repeatable that draws from the global random number generators."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Datasets, loaded once per process, and their partitions among clients."""
 
-from __future__ import annotations
-
 from .dataset import Dataset
 from .load import (
     DATASETS,

@@ -6,8 +6,6 @@ A. Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", technica
 report, University of Toronto, 2009.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -4,8 +4,6 @@ An atlas is a lossless grid of images in row-major order. The stored benchmarks 
 atlases, whose images are in another order than those of the authors' files.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import tarfile

@@ -1,7 +1,5 @@
 """The dataset class, and the location of the data folder."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

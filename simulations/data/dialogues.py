@@ -4,8 +4,6 @@ It substitutes for Tiny Shakespeare when that is not available. The speakers dif
 how much they say and in their topics, so a partition by speaker is non-IID.
 """
 
-from __future__ import annotations
-
 import random
 
 _NUM_SPEECHES = 6000

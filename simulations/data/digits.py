@@ -6,8 +6,6 @@ E. Alpaydin, C. Kaynak, "Optical Recognition of Handwritten Digits", UCI Machine
 Learning Repository, 1998.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

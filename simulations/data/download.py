@@ -1,7 +1,5 @@
 """Download the files of datasets, and check them before they enter the cache."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable, Sequence

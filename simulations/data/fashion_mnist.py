@@ -8,8 +8,6 @@ Benchmarking Machine Learning Algorithms", 2017, arXiv 1708.07747.
 Y. LeCun, C. Cortes, C. Burges, "The MNIST Database of Handwritten Digits", 1998.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ C.-C. Chang, C.-J. Lin, "LIBSVM: a library for support vector machines", ACM TIS
 2(3), 2011. https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary.html
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The registry of datasets, and a cached loader."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 

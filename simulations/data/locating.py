@@ -7,8 +7,6 @@
 Files and folders that cannot be read are skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

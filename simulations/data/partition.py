@@ -7,8 +7,6 @@ pathological partition divides each class among its clients in proportion to the
 The natural partition follows the dataset: each client has the samples of one owner.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

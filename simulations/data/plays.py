@@ -11,8 +11,6 @@ A. Karpathy for github.com/karpathy/char-rnn; the split by role is that of S. Ca
 al., "LEAF: A Benchmark for Federated Settings", 2018, arXiv 1812.01097.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

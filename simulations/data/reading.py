@@ -1,7 +1,5 @@
 """Read data files, tolerating changes made by browsers, editors and Windows."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """Statistics of a partition: sizes and labels of the clients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Parse the LIBSVM format, ``label column:value ...``, with row numbers in errors."""
 
-from __future__ import annotations
-
 import bisect
 import io
 import re

@@ -4,5 +4,3 @@ Run it with ``fl-lowrank simulate decentralised``; see ``--help``. This fast pat
 experiments sends no messages, but uses the library's strategies to decide which clients
 mix their models.
 """
-
-from __future__ import annotations

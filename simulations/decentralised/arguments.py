@@ -1,7 +1,5 @@
 """The command line of ``fl-lowrank simulate decentralised``."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Build the clients' data and models, on the run's device and in its dtype."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The client side of decentralised training through Flower."""
 
-from __future__ import annotations
-
 import functools
 from typing import cast
 

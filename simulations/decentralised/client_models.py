@@ -1,7 +1,5 @@
 """The clients' models, stored as rows of one tensor, and their local training."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import torch

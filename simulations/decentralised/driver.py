@@ -1,7 +1,5 @@
 """Execute one decentralised run: train, mix, evaluate and write the results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Parse edge lists, as written by hand, by spreadsheets or by networkx."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -15,8 +15,6 @@ learning rate.
 ``cifar`` runs the cycle of 4 from tables 3 and 5, for 12 epochs instead of 200.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parse topology strings such as ``cycle:4``."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Execute decentralised runs, sequentially or in parallel, and print the report."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack

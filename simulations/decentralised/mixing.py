@@ -1,7 +1,5 @@
 """Mix all clients' models in one process, along the edges that a strategy selects."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The learning-rate schedule of decentralised runs."""
 
-from __future__ import annotations
-
 from .settings import DecentralisedSettings
 
 

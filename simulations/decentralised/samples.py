@@ -1,7 +1,5 @@
 """Assign samples to the clients, and draw their batches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """The server side of decentralised training through Flower, over any grid."""
 
-from __future__ import annotations
-
 import time
 from logging import INFO
 from pathlib import Path

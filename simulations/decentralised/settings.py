@@ -1,7 +1,5 @@
 """The settings of one decentralised run, declared once."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The predefined experiments, each a table of run configs."""
 
-from __future__ import annotations
-
 from .device_limits import DEVICE_LIMITS
 from .digits import DIGITS, DIGITS_COMPARE
 from .experiment import Experiment, Run

@@ -4,8 +4,6 @@ Ten clients train on Fashion-MNIST. The five limited ones alone hold five classe
 run without them could not exceed 50% accuracy.
 """
 
-from __future__ import annotations
-
 from .experiment import Experiment
 
 DEVICE_LIMITS = Experiment(

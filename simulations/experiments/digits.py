@@ -5,8 +5,6 @@ a convolutional network with 55,018 parameters. The task is the default run conf
 pyproject.toml, with the default compression of `Compressed`.
 """
 
-from __future__ import annotations
-
 from .experiment import Experiment
 
 DIGITS = Experiment(

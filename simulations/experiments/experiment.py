@@ -1,7 +1,5 @@
 """An experiment: runs of one task, for all combinations of settings and seeds."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -12,8 +12,6 @@ rows weight by importance again, and select a fifth as many entries, with and wi
 error feedback.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from .experiment import Experiment

@@ -7,8 +7,6 @@ which delays part of each update by several rounds. The global model is evaluate
 third round. A run takes 20 minutes on one core.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ names do not depend on the other rows. The user may edit a default, so a label t
 values from the files of the row's runs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path

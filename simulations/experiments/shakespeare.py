@@ -13,8 +13,6 @@ Foundation Models", 2025, arXiv 2505.22549. DiLoCo: see
 LLM Pre-training with SparseLoCo", 2025, arXiv 2508.15706.
 """
 
-from __future__ import annotations
-
 from ..data.plays import text_dataset
 from .experiment import Experiment
 

@@ -4,8 +4,6 @@ The sizes were chosen on seed 1, to span the bytes of the presets. Sparse dither
 cannot send less than it does here, as ``nu`` must be below 1.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .experiment import Experiment

@@ -6,8 +6,6 @@ Q. Li, Y. Diao, Q. Chen, B. He, "Federated Learning on Non-IID Data Silos: An
 Experimental Study", 2021, arXiv 2102.02079.
 """
 
-from __future__ import annotations
-
 from .experiment import Experiment
 
 _COMMON = {

@@ -1,7 +1,5 @@
 """Random crops and flips of a batch of images, as is usual for CIFAR."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

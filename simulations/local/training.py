@@ -1,7 +1,5 @@
 """Training and evaluation of a model on one device."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

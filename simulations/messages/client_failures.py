@@ -5,8 +5,6 @@ simulation, an exception is a bug or a lack of memory, and the result would depe
 which clients it has hit.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

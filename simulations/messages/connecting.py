@@ -1,7 +1,5 @@
 """Wait for the clients to connect and to report their data partitions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Clients report the device on which they have trained."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Collection, Iterable

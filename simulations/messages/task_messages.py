@@ -1,7 +1,5 @@
 """Send the server's `TaskSpec` with each message, and report nodes with other data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from logging import WARNING
 

@@ -4,8 +4,6 @@ A node's file may lack a class or have only dark pixels, so a node cannot derive
 numbers of the classes or the scaling from its own data.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The registry of models, and a function that builds them."""
 
-from __future__ import annotations
-
 from .table import MODELS, build_model, is_builtin
 
 __all__ = ["MODELS", "build_model", "is_builtin"]

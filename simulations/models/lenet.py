@@ -1,7 +1,5 @@
 """The CNN of Flower's quickstart and of NIID-Bench, a variant of LeNet-5."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from ..errors import SimulationError

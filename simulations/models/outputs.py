@@ -1,7 +1,5 @@
 """Read a model's output as one logit for each class."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -10,8 +10,6 @@ Unlike in the paper, ResNet-18 starts with a 3 x 3 convolution of stride 1 inste
 7 x 7 one of stride 2 and pooling, as is common for small images.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor, nn

@@ -4,8 +4,6 @@ The network with 1,474,550 parameters is the CNN of the FedAvg literature for 28
 images, with a hidden layer of 452 units.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Load the arrays of a message into a model, and count a model's bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """The registry of models, and a function that builds them."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import torch

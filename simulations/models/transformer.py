@@ -7,8 +7,6 @@ It uses PyTorch's default initialization, because the paper's is designed for de
 networks and delays learning with two layers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor, nn

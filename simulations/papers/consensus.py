@@ -1,7 +1,5 @@
 """Consensus and gossip: decentralised training against one centralised model."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping, Sequence

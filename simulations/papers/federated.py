@@ -1,7 +1,5 @@
 """The federated setting that all of the papers target: many clients, non-IID data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

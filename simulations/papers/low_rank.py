@@ -1,7 +1,5 @@
 """Low-rank compressors in DCGD, EF, EF21 and DIANA, against others at equal traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fl-lowrank simulate papers``: list or measure the claims, with their verdicts."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The measured results of a paper, in one JSON file that is updated per setting."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

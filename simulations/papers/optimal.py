@@ -1,7 +1,5 @@
 """Optimal gradient compression: sparse dithering and spherical compression."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The papers, by their names on the command line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from .consensus import CONSENSUS

@@ -1,7 +1,5 @@
 """The claims of a paper, with how each is measured and judged."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

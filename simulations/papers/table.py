@@ -1,7 +1,5 @@
 """The claims and their verdicts as a table, for a terminal and for Markdown."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable

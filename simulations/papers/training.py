@@ -1,7 +1,5 @@
 """Run the project's Flower app in this process, for the reproductions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Whether a paper's claim holds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """The table of uplink bytes per array of the model."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

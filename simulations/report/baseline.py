@@ -4,8 +4,6 @@ The files in ``experiments/uncompressed`` are the results of
 ``fl-lowrank simulate --uplink none``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

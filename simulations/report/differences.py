@@ -4,8 +4,6 @@ Runs with one seed share their partition, initial model and sampled clients. The
 difference therefore varies much less than the accuracy does between seeds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Plots of decentralised runs: training curves, and the graph with its spectrum."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

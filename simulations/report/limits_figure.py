@@ -1,7 +1,5 @@
 """The figure of runs with byte limits: accuracy against the limit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 ``fl-lowrank simulate report runs/NAME`` regenerates them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Footnotes of a results table."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

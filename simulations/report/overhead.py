@@ -1,7 +1,5 @@
 """The compression ratio that a deployment would see on the network."""
 
-from __future__ import annotations
-
 import math
 from typing import get_args
 

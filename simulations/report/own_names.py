@@ -1,7 +1,5 @@
 """``labels.json``, in which users give the rows of a report their own names."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from collections.abc import Sequence

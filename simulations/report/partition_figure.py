@@ -1,7 +1,5 @@
 """``partition.png``: each client's samples by class."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """``summary.csv``: the report's tables with unrounded numbers, one row per setting."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Accuracy, loss and traffic of each setting, read from the files of its runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

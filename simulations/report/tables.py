@@ -1,7 +1,5 @@
 """The layout shared by the result tables."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

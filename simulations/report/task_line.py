@@ -1,7 +1,5 @@
 """The line that names a figure's task: dataset, model, clients, partition and seeds."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The figure of the experiment ``tradeoff``: lost accuracy against uplink traffic."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The figure for one column of a paper: accuracy against total traffic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import cycle

@@ -1,7 +1,5 @@
 """Footnotes on runs that a report combines, although they were trained differently."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

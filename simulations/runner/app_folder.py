@@ -1,7 +1,5 @@
 """Write the simulations' Flower app into a folder that contains nothing else."""
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Apply a plan: claim its runs, and prepare each folder just before its run starts."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

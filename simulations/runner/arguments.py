@@ -4,8 +4,6 @@ The steps are `parsing` the command line, `merging` it with the folder's request
 `listing` the runs. A resume repeats the last two under the planning lock.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

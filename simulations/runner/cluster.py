@@ -1,7 +1,5 @@
 """Join an existing Ray cluster instead of starting Ray on this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

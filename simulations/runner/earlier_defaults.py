@@ -1,7 +1,5 @@
 """Give a resumed experiment the defaults of the release that began it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any

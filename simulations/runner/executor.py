@@ -1,7 +1,5 @@
 """Execute a queue of runs in parallel, each in a process that ends with the command."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """``--write-app``: write one run as a Flower app, and say how to start that app."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Explain in one sentence why a run failed, from the files in its folder."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

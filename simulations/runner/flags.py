@@ -1,7 +1,5 @@
 """The flags and the help of ``fl-lowrank simulate``."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Execute one run with ``flwr run`` and Ray, and determine whether it succeeded."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 import time

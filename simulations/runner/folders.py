@@ -1,7 +1,5 @@
 """Give the runs of ``fl-lowrank simulate`` their folders, and plan the command."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

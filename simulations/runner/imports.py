@@ -1,7 +1,5 @@
 """The modules and files of ``--import``, from a command and from its folder."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import chdir

@@ -1,7 +1,5 @@
 """Execute runs over the loopback grid: the same apps without Ray, in parallel."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """List the runs of a request, and select those that a command names."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import chdir
 from dataclasses import dataclass, replace

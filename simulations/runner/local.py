@@ -1,7 +1,5 @@
 """Executables, cores, folders and ports on the local machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

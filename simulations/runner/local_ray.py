@@ -1,7 +1,5 @@
 """Start Ray on this machine so that it contacts no other host."""
 
-from __future__ import annotations
-
 import os
 import site
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Merge a command with the ``request.json`` of the folder that it resumes."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """What a resume takes from outside its folder: places, and the user's files."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Worker processes for parallel runs."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Parse the command line alone, without a look at the result folder."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

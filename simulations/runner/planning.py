@@ -4,8 +4,6 @@ Only `applying` changes the folder, and only afterwards, so a refused command ch
 nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto

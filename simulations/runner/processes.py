@@ -1,7 +1,5 @@
 """Find and stop all processes of a run, including those that Ray detaches."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Progress of the runs, for the terminal."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``request.json``: all that the commands on a result folder have asked for."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path

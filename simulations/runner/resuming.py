@@ -1,7 +1,5 @@
 """Compare requested runs with those that a result folder already holds."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

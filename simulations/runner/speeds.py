@@ -1,7 +1,5 @@
 """Simulated training times of clients with heterogeneous speeds."""
 
-from __future__ import annotations
-
 import math
 
 from fl_lowrank.rng import stream

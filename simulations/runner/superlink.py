@@ -8,8 +8,6 @@ the newest dependencies for each run. The working directory is an empty folder, 
 Ray workers import modules from there in preference to the app's own code.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

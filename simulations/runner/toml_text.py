@@ -1,7 +1,5 @@
 """Format run configs as the TOML that Flower reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

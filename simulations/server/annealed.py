@@ -1,7 +1,5 @@
 """Send the scheduled learning rate, and record what the clients reply."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from typing import Any, cast

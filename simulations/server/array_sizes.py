@@ -1,7 +1,5 @@
 """The bytes of each array in the clients' replies, read from the encoded messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

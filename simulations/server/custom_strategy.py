@@ -1,7 +1,5 @@
 """Build the user's own strategy."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Any

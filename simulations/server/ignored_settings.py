@@ -1,7 +1,5 @@
 """Find the settings that a user or a strategy names, but that a run ignores."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flwr.app import Message

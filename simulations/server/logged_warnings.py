@@ -1,7 +1,5 @@
 """Read the server's warnings from the logs of runs, so that the command shows them."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

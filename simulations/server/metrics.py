@@ -1,7 +1,5 @@
 """The metrics that a strategy has returned, as entries of rounds.jsonl."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Describe how a run's data are divided, in the log and for partition.json."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Check before a run that the user's data and model fit, and choose their form."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """After each round: evaluate the global model, and append to rounds.jsonl."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass

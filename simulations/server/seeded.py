@@ -1,7 +1,5 @@
 """Make the random draws of a user's strategy repeatable, in a simulation."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager

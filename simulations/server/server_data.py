@@ -1,7 +1,5 @@
 """The server's dataset, prepared as when a resumed run began."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The server's strategy: a Flower strategy, wrapped in `Compressed`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Try one batch of a dataset on a model, and explain why they do not fit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Environment variables, through which a command configures its child processes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Settings are frozen dataclasses whose fields are created by `option`. The run co
 the command-line flags and all validation are derived from these declarations.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import math

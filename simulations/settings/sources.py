@@ -4,8 +4,6 @@ A *source* is written as ``module:name``, ``file.py:name``, ``file.npz``, ``file
 or ``file.csv:column``. A table may also end in ``.tsv``, ``.txt`` or ``.data``.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

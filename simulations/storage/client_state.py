@@ -1,7 +1,5 @@
 """Keep the simulated clients' state beside a checkpoint, so that a resume finds it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator

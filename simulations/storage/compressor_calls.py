@@ -1,7 +1,5 @@
 """The arguments of a run's compressors, with the defaults that spec strings omit."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ A claim whose lock cannot be tested is never deleted, since its command may be r
 Such a claim still refuses other commands, except on a file system where no lock works.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

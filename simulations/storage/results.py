@@ -14,8 +14,6 @@ hashes of the user's files for each part of the run, again with `since`, and the
 Finished runs that were repeated are in numbered subfolders of replaced/.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

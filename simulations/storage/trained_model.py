@@ -1,7 +1,5 @@
 """Describe a run's model in config.json, and load that model without the dataset."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hashes of the user's Python files, which show whether two runs had the same code."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

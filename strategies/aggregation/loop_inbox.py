@@ -1,7 +1,5 @@
 """Restores full models for a loop that aggregates the replies itself."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable, Sequence
 

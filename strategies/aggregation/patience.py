@@ -1,7 +1,5 @@
 """`Patience`: ends a run whose clients send nothing usable."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Flower passes the same config object in every round, so ``config["lr"] /= 2`` lasts.
 """
 
-from __future__ import annotations
-
 from copy import deepcopy
 from typing import Any
 

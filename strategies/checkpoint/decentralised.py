@@ -1,7 +1,5 @@
 """Checkpoints of decentralized training, which hold the relay's state in one file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Flower's strategies may also return a plain dict, with values of any type. Its l
 holds the packed items in Base64, so that NumPy values and tensors keep their types.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping

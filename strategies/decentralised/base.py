@@ -1,7 +1,5 @@
 """The base class of the decentralized strategies."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Aggregation of metrics over nodes, each of which evaluates its own model."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

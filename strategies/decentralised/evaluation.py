@@ -1,7 +1,5 @@
 """One evaluation of all nodes: their metrics and their models."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from flwr.app import Message, MetricRecord

@@ -1,7 +1,5 @@
 """Transport of the relay's requests and the nodes' replies in Flower messages."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Mapping

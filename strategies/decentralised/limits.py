@@ -4,8 +4,6 @@ Nothing can be cut to a limit here: corrections must arrive exactly to preserve 
 models' mean, and an evaluation needs the node's lossless model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

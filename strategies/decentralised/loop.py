@@ -1,7 +1,5 @@
 """The round loop of decentralized training."""
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterable

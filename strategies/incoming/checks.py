@@ -4,8 +4,6 @@ One odd reply would end the run, or be averaged into the model. What most replie
 in common, however, is the app's own affair.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from typing import Any

@@ -15,8 +15,6 @@ misses:
 - clients that report a false norm.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

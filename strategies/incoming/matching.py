@@ -3,8 +3,6 @@
 The module `replies` parses the contents of a compressed reply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto

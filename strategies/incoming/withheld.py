@@ -1,7 +1,5 @@
 """Messages that the server does not send, and the error replies that stand for them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from uuid import uuid4

@@ -7,8 +7,6 @@ it would do harm: for differential privacy, and in checkpoints.
 docs/how-to/privacy.md says how a held DP wrapper differs from a wrapped one.
 """
 
-from __future__ import annotations
-
 from abc import ABCMeta
 from collections import deque
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A value of another type becomes a dict with the name of its type and its content.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ The grid sees only messages, and by then ``configure_train`` has read and change
 strategy's attributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakMethod

@@ -1,7 +1,5 @@
 """Saves the state of the inner strategy in checkpoints, and restores it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Counts the bytes of a run's messages, and computes its compression ratios."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

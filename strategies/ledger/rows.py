@@ -1,7 +1,5 @@
 """The rows and tables in which a ledger keeps its counts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Tables are JSON strings or arrays, because a checkpoint stores metadata for each value.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest

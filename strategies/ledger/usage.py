@@ -1,7 +1,5 @@
 """Sums the bytes of each client, and those of its present round, for its limits."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Mapping

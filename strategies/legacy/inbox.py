@@ -4,8 +4,6 @@ A result may also arrive uncompressed, and Flower's legacy strategies validate n
 one odd result ends the run, or is silently averaged into the model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The parameters of a result that waits for the other results of its round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

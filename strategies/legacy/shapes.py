@@ -4,8 +4,6 @@ Flower's legacy strategies validate nothing: one such result ends the run, or is
 silently averaged into the model. An app's own code may well expect different shapes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

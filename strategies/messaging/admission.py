@@ -4,8 +4,6 @@ A client returns its personal arrays unless a request names them. With ``persona
 model is therefore never sent without a request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace

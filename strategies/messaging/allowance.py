@@ -1,7 +1,5 @@
 """What a download limit leaves for one message, and what the downlink makes of it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

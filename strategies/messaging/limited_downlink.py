@@ -1,7 +1,5 @@
 """Replaces a compressed model's message if it exceeds its client's download limit."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 from dataclasses import dataclass

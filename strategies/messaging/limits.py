@@ -5,8 +5,6 @@ remains too large is not sent. If no later message could fit either, the client 
 longer sampled.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from logging import INFO
 

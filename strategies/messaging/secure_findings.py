@@ -1,7 +1,5 @@
 """What a run remembers for secure aggregation, also across a resume."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

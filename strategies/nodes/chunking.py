@@ -1,7 +1,5 @@
 """Grid wrapper that cuts the arrays of deployed messages into small chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from flwr.app import Message

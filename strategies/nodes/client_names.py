@@ -1,7 +1,5 @@
 """Resolves the client names that a user passes to ``evict``."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from fl_lowrank.errors import SettingError

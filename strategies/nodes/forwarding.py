@@ -1,7 +1,5 @@
 """The base class of the grid wrappers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 

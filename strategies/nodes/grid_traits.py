@@ -1,7 +1,5 @@
 """What a grid can do, and what its wrappers know about its nodes and messages."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

@@ -4,8 +4,6 @@ Flower never reports a lost reply from a connected node, and whether it reports 
 disconnected node depends on its version.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from functools import partial

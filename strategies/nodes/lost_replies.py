@@ -6,8 +6,6 @@ that has been silent for long therefore gets a probe: a registration request wit
 short time-to-live, which only an idle node answers in time.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Set

@@ -3,8 +3,6 @@
 Flower's strategies need no IDs, but a compressed reply is decoded against its request.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any

@@ -4,8 +4,6 @@ The SuperLink drops a reply that has arrived in time as soon as its request expi
 its node disconnects. The server must therefore also poll while it does other work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ client's key is derived from its node ID. In a large simulation, a few nodes reg
 for all; see `simulated`. `ClientRegistry` holds the results.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reproducible client sampling, based on the stable client keys of `registry`."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ A SuperLink responds with HTTP 500 while its database is locked, for example by 
 or a slow disk. Flower retries after 502, 503 and 504, but a 500 would end the run.
 """
 
-from __future__ import annotations
-
 import time
 from http import HTTPStatus
 from logging import WARNING

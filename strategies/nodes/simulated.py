@@ -6,8 +6,6 @@ partitions, and all of them run the same ClientApp. A few nodes therefore answer
 all, provided that their replies confirm this order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from flwr.serverapp import Grid

@@ -1,7 +1,5 @@
 """Grid wrapper that answers withheld messages itself, instead of sending them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -3,8 +3,6 @@
 The server does so, and clients get an ordinary spec string.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from fl_lowrank.errors import SettingError

@@ -1,7 +1,5 @@
 """Parses the setting ``downlink``, and checks its compressors against the model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fl_lowrank import feedback as feedbacks

@@ -4,8 +4,6 @@ Such factors change their signs and their order, so an earlier compression error
 corrected by a later message. Both directions then need a tight error target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self

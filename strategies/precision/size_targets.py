@@ -12,8 +12,6 @@ updates of secure aggregation. Control variates also end the floor, and a statef
 method ends the factor for sampled clients.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any

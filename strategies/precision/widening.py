@@ -4,8 +4,6 @@
 the arrays as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -5,8 +5,6 @@ Next to a compressed model these few hundred bytes matter, so a ratio without th
 be higher than the one that ``fl-lowrank compare`` measures on serialized messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Literal, TypeAlias

@@ -6,8 +6,6 @@ vanish either, and the global model jitters around the optimum. EF21 and EF-DIAN
 compress differences to earlier updates, and converge.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

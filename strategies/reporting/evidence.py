@@ -3,8 +3,6 @@
 The ``rows`` of each function are those that `Ledger.arrays` returns for one direction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

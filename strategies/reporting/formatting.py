@@ -1,7 +1,5 @@
 """Formats sizes, compression ratios and the summary of a run's traffic."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 #: If Flower's overhead lowers a ratio below this share, reports give both ratios.

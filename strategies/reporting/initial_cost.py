@@ -1,7 +1,5 @@
 """What the initial model has cost, and how to avoid that; for the log and compare."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from statistics import median

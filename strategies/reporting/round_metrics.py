@@ -1,7 +1,5 @@
 """The metrics that a ledger adds to those of an app, and those that the log shows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Warns of a byte limit that is low enough to cost accuracy."""
 
-from __future__ import annotations
-
 from ..ledger import Usage
 from .advice import Advice
 

@@ -1,7 +1,5 @@
 """Measures the metrics and config values that an app sends beside its arrays."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any

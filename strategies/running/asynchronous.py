@@ -4,8 +4,6 @@
 client gets its next message as soon as it has answered the previous one.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ Some strategies first query candidates for their loss, and so send the global mo
 far more clients than will train it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from copy import copy
 from typing import Any

@@ -1,7 +1,5 @@
 """Stacks the wrappers through which every loop talks to its Grid."""
 
-from __future__ import annotations
-
 from flwr.serverapp import Grid
 
 from ..nodes.chunking import with_small_chunks

@@ -1,7 +1,5 @@
 """Grid wrapper that lets the SuperLink keep models for late clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ With ``uplink=None``, these functions only count bytes, so that no code behind t
 needs to know that setting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from flwr.app import ArrayRecord, Message, RecordDict

@@ -4,8 +4,6 @@ Such a client has not called its app, so it can still take part in the round. Th
 message has the same `Request`, which a client serves at most once.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Counts the rounds of a custom loop from the training messages that it sends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

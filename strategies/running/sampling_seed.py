@@ -1,7 +1,5 @@
 """`SamplingSeed`: decides which clients a run samples."""
 
-from __future__ import annotations
-
 import random
 from logging import INFO
 

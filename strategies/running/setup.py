@@ -1,7 +1,5 @@
 """Creates the parts of a run that depend on its settings and its checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the grid and the model among the arguments of a strategy's own ``start``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, signature
 from typing import Any

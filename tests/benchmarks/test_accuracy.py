@@ -1,7 +1,5 @@
 """The benchmark that compares the default settings with plain Flower."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

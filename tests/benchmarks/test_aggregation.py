@@ -1,7 +1,5 @@
 """The aggregation benchmark. Its timing targets apply only to idle machines."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """On a real update, a byte budget has less error than fixed settings of its size."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The client time benchmark. Its target applies only to idle machines."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

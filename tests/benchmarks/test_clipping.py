@@ -1,7 +1,5 @@
 """The benchmark of the limit on an update's norm."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import clipping

@@ -1,7 +1,5 @@
 """The commands that measure what byte limits cost, and what they do not cover."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

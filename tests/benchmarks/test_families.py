@@ -1,7 +1,5 @@
 """The benchmark of the three families runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

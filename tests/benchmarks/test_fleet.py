@@ -1,7 +1,5 @@
 """The benchmark of clients that miss rounds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """The command that times a language model's rounds on a real SuperLink."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

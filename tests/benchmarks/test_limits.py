@@ -1,7 +1,5 @@
 """The limitations in docs/guide/limits.md exist, and their settings remove them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

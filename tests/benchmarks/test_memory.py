@@ -1,7 +1,5 @@
 """The client state benchmark. Its timing targets apply only to idle machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The benchmark in which clients add noise to their updates."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import noise, optimizers

@@ -1,7 +1,5 @@
 """The benchmark that compares plain and compressed runs for each optimizer."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import optimizers

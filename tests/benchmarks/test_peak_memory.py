@@ -1,7 +1,5 @@
 """The peak RAM of a benchmark's process."""
 
-from __future__ import annotations
-
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 

@@ -1,7 +1,5 @@
 """The benchmark of the precise preset: its tasks, and how it judges the goal."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The benchmark of compression in the fine-tuning of pretrained models."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

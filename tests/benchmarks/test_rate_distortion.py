@@ -1,7 +1,5 @@
 """The rate-distortion benchmark and its targets."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

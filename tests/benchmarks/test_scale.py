@@ -1,7 +1,5 @@
 """The command that measures runs with many clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import scale

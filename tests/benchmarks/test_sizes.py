@@ -1,7 +1,5 @@
 """The benchmark of message sizes at d = 2^20, and its targets."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """The sketch benchmark and its targets, at full size."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The speed benchmark; its targets are for idle machines and large tensors."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import speed

@@ -1,7 +1,5 @@
 """The command that measures the RAM and CPU time of large models."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks import whole_model

@@ -1,7 +1,5 @@
 """`CompressionMod` in isolation, called with requests that the tests construct."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import sys

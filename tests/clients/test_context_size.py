@@ -1,7 +1,5 @@
 """A deployed client warns if its model is too large for `ContextHome`."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

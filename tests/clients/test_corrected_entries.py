@@ -1,7 +1,5 @@
 """An entry that a correction sends exactly has neither a residual nor an error."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg

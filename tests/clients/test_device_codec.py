@@ -1,7 +1,5 @@
 """Clients compress on the GPU if that is faster, and produce the same messages."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The client's side of the compressed downlink, including malformed messages."""
 
-from __future__ import annotations
-
 import random
 import sys
 import tracemalloc

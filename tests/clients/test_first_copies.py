@@ -1,7 +1,5 @@
 """An app that returns the first copy of a frozen array does not move the server's."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The local loss is quadratic, with a known optimum for each parameter.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any

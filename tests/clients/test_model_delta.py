@@ -1,7 +1,5 @@
 """The plans of a reply's arrays: the reasons of docs/reference/reasons.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

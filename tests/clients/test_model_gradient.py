@@ -1,7 +1,5 @@
 """`build_gradient_fn` gives autograd's gradients, and leaves no trace."""
 
-from __future__ import annotations
-
 import copy
 import random
 import weakref

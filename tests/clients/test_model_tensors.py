@@ -1,7 +1,5 @@
 """`build_gradient_fn` finds the tensors of parts, renamed arrays and peft adapters."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

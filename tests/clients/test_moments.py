@@ -1,7 +1,5 @@
 """Exporting and loading optimizer moments, for various kinds of models."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A client reads and hashes its stored arrays only where the result is needed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """An array keeps its name, and a personal one stays on the client, in any reply."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import replace
 from itertools import combinations, permutations, product

@@ -1,7 +1,5 @@
 """A client trains from the received model plus a fraction of its residual."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg

@@ -1,7 +1,5 @@
 """Which residuals a client adds to its update, keeps for later, or drops."""
 
-from __future__ import annotations
-
 import torch
 
 from fl_lowrank.clients.update_encoding import add_residual

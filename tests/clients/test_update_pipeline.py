@@ -1,7 +1,5 @@
 """The steps by which a client computes and encodes an update."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients warn if the server sends uncompressed models that it could compress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

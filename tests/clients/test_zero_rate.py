@@ -1,7 +1,5 @@
 """A round with the learning rate 0 leaves a client's state as it was."""
 
-from __future__ import annotations
-
 import torch
 
 from fl_lowrank.clients.storage.default import load_from_context

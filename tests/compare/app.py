@@ -1,7 +1,5 @@
 """A small app in the forms that Flower apps take; it seeds none of its generators."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A seeded script with a custom Server, in each role that Flower's scripts have."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`fl-lowrank compare`, with its runs in this process, since imports take seconds."""
 
-from __future__ import annotations
-
 import gc
 import json
 import shlex

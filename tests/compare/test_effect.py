@@ -1,7 +1,5 @@
 """The numbers of the table, on runs that are small enough to check mentally."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

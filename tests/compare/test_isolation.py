@@ -1,7 +1,5 @@
 """Each run has its own folder and process; see also ``tests/test_wheel.py``."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """The text of a comparison fits the terminal."""
 
-from __future__ import annotations
-
 from fl_lowrank.compare.layout import format_table, wrap_text
 
 

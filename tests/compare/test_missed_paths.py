@@ -1,7 +1,5 @@
 """An app in a subfolder may read files from the current folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

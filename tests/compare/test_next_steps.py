@@ -1,7 +1,5 @@
 """The advice on the initial model and on costly arrays, in the report and the log."""
 
-from __future__ import annotations
-
 import logging
 import re
 

@@ -1,7 +1,5 @@
 """Clients that run in turn and with seeds behave like those of a deployment."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """The log of a run gives the ratios that `compare` measures."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Which numbers of a reply count as its metrics."""
 
-from __future__ import annotations
-
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 
 from fl_lowrank.compare.record import Call

@@ -1,7 +1,5 @@
 """Scripts run unchanged, away from their addresses and files."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

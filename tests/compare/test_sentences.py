@@ -1,7 +1,5 @@
 """What clears a setting, and what its verdict says, on curves with chosen values."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from matplotlib import image

@@ -1,7 +1,5 @@
 """Verdicts, tolerances and the report, on runs with chosen values."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -3,8 +3,6 @@
 Without options, print one line for each run, with a hash of all its messages.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """Find the library functions that one round of a run calls."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Read and write ``golden.json``, the hashes of runs that are equal on all CPUs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A federation on Flower's legacy API that reports its instructions and results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 

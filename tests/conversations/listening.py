@@ -1,7 +1,5 @@
 """Record a byte-exact transcript of a run, with a fixed clock and random numbers."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import zlib

@@ -1,7 +1,5 @@
 """Clients and server exchange the same bytes as when ``golden.json`` was written."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.conversations.__main__ import first_difference

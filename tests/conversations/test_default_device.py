@@ -1,7 +1,5 @@
 """No message depends on PyTorch's default device and dtype."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

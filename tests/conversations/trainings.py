@@ -5,8 +5,6 @@ training has no reductions and its learning rate is a power of two, so all CPUs 
 alike.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator, Mapping

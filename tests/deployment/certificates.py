@@ -1,7 +1,5 @@
 """Certificates and keys of a federation on one machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """A TCP relay that counts the payload bytes on a node's sockets."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading

@@ -1,7 +1,5 @@
 """A federation of real processes on the loopback: one SuperLink, several SuperNodes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -7,8 +7,6 @@ the fork runs Flower's real entry point. Each message still gets a new process, 
 loads fl-lowrank from the app bundle, so this module must not import the project.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import json

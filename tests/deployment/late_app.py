@@ -4,8 +4,6 @@ Each update is noise that the server can draw again, and so find in the model's 
 Only a compressed run imports fl-lowrank.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

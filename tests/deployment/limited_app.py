@@ -1,7 +1,5 @@
 """A Flower app whose server checks the bytes of two clients, one of them limited."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp

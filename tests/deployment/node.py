@@ -1,7 +1,5 @@
 """One SuperNode process, with its supervisor, relay and folders."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A Flower app whose model and updates are noise, which is sent losslessly."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp

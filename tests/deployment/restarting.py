@@ -3,8 +3,6 @@
 The legacy app runs as ``python -m tests.deployment.restarting FUNCTION ARGUMENTS``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ Generated federations check the values of the residuals in one process. Here pro
 are killed, and update IDs show from which state each resumed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any

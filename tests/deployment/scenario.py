@@ -1,7 +1,5 @@
 """The failure scenario of the deployment tests, and the checks that follow it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

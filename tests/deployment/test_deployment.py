@@ -1,7 +1,5 @@
 """Deployments of a real SuperLink and SuperNodes on the loopback interface."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

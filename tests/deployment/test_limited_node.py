@@ -1,7 +1,5 @@
 """A SuperNode that sets its byte limits in its node config, on a real SuperLink."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Restarts of real processes cost bytes, never rounds. ``pytest -s`` shows both."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

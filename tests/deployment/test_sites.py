@@ -1,7 +1,5 @@
 """Sites with their own files, on a real SuperLink."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from sklearn.datasets import load_digits

@@ -1,7 +1,5 @@
 """Clients train on links that need longer than Flower or the strategy waits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The bytes and HTTP requests on a deployed client's socket."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compares the bytes on a node's socket with those in the ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

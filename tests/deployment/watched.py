@@ -4,8 +4,6 @@ Each training request and reply is written to the node's folder. The client can 
 two breakpoints, so that a test can kill it there.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

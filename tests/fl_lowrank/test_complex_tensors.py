@@ -4,8 +4,6 @@
 them, and have their own tests.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 

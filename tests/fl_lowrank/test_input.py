@@ -1,7 +1,5 @@
 """Tests for `check_input`, which rejects non-finite and non-float tensors."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

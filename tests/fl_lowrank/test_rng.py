@@ -1,7 +1,5 @@
 """Tests that the random streams are stable, uniform and equal on all devices."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for `spread_indices`, which samples entries from all columns of a matrix."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

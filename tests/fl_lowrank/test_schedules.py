@@ -1,7 +1,5 @@
 """Tests for schedules, which make a setting a function of the round."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks generated federations for as long as asked, and lists each kind of failure."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -1,7 +1,5 @@
 """The description of a generated app. Its ``repr`` can be pasted into a test."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, fields

@@ -4,8 +4,6 @@ Each behavior is deterministic, and continuous in the received array, so that tw
 that differ by rounding stay close.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

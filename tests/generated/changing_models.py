@@ -5,8 +5,6 @@ of the downlink must not reach the replies that the server sees. A lost message 
 only its own exchange, and a restart without state at most one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ To add a property, write a generator that reads a `Record`, raises `Violation`, 
 yields a label for each check that it has made. Then list it in `PROPERTIES`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

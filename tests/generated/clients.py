@@ -1,7 +1,5 @@
 """The clients of a generated app, which record their calls and their stored state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The Hypothesis strategy of apps. The first of any choices is the simplest."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

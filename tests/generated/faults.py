@@ -1,7 +1,5 @@
 """Puts one-line faults into a copy of the library, and counts those that are caught."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The nodes of a generated app, several of which may report one client's key."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Runs a generated app on its front end, with compression or with plain Flower."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The Hypothesis strategy of apps whose clients have byte limits."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from hypothesis import strategies as st

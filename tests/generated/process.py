@@ -1,7 +1,5 @@
 """Runs an app in a prepared process, and records what the run leaves behind."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

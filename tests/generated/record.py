@@ -1,7 +1,5 @@
 """What was observed in a run: at the clients, at the strategy, and in transit."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import cached_property

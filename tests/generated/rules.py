@@ -1,7 +1,5 @@
 """For each array rule, apps that are likely to reach it; the rest of each is drawn."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis.strategies import SearchStrategy

@@ -1,7 +1,5 @@
 """Runs a check on a number of generated apps, reproducibly for a seed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, fields

@@ -1,7 +1,5 @@
 """What the two commands of ``make soak`` share."""
 
-from __future__ import annotations
-
 import argparse
 import math
 import secrets

@@ -1,7 +1,5 @@
 """The strategies of a generated app, which record what they send and receive."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

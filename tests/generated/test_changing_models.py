@@ -1,7 +1,5 @@
 """Own models and changing layouts: on each front end, with faults."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

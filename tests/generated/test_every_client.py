@@ -1,7 +1,5 @@
 """Late clients and clients with their own models are as precise as the others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

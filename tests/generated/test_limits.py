@@ -1,7 +1,5 @@
 """Byte limits hold in seeded samples of generated federations."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

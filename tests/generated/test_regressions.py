@@ -1,7 +1,5 @@
 """Apps on which generated federations have failed, or missed a fault."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@ Two sites stay. In each round a third device connects, is sent a model, and leav
 arrays are measured from outside, so that the property covers every class of the server.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

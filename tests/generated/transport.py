@@ -1,7 +1,5 @@
 """The network of a generated app, which injects its faults and counts its bytes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ If the encoder produces other bytes but the old ones still decode, move the file
 new version number in `fl_lowrank.wire`, and files with new names.
 """
 
-from __future__ import annotations
-
 from tests.golden.cases import CASES, write
 
 for case in CASES:

@@ -4,8 +4,6 @@ Each file is JSON, with the spec string ``text``, ``shape``, ``dtype``, and in b
 the ``message`` and the little-endian ``input`` and ``decoded`` tensors.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import math

@@ -1,7 +1,5 @@
 """Models without names: BatchNorm statistics, dtypes, indices and odd arrays."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A bad result or request fails only its own call, as in the Message API."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import random

@@ -1,7 +1,5 @@
 """`CompressedClient` and the mod work wherever an app puts them."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """With ``start_server``, the clocks of the server and its clients may differ."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.strategies import Compressed

@@ -1,7 +1,5 @@
 """Flower's deprecated DP wrappers count as wrappers with client-side clipping."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.server import strategy as flower

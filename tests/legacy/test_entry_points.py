@@ -1,7 +1,5 @@
 """Every entry point of the legacy API: gRPC, Ray, ``flwr run`` and workflows."""
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import ExitStack

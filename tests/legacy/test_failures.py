@@ -1,7 +1,5 @@
 """A legacy client's failure loses at most its residual, and never ends the run."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.client import NumPyClient

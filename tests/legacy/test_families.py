@@ -1,7 +1,5 @@
 """The manual's spec string for each family trains ordinary models through both APIs."""
 
-from __future__ import annotations
-
 import re
 from contextlib import nullcontext
 from functools import cache

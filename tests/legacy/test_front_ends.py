@@ -1,7 +1,5 @@
 """`Compressed`, `CompressedGrid` and the legacy API treat the same settings alike."""
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

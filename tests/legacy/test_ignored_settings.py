@@ -1,7 +1,5 @@
 """A `CompressedClient` behind `CompressionMod` warns of its ineffective arguments."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.clientapp import ClientApp
 

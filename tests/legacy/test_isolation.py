@@ -1,7 +1,5 @@
 """No client can decode a model that was meant for others; the setting ``replays``."""
 
-from __future__ import annotations
-
 import logging
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A workflow sends a request again if its client has lost its state."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp

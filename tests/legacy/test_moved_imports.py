@@ -1,7 +1,5 @@
 """The manual's table of moved imports is correct for the installed Flower."""
 
-from __future__ import annotations
-
 import re
 from inspect import signature
 from pathlib import Path

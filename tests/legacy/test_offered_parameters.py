@@ -1,7 +1,5 @@
 """With ``initial_arrays=True``, a client's ``get_parameters`` saves a download."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Every call through a client's proxy is compressed, counted and has a timeout."""
 
-from __future__ import annotations
-
 import copy
 import gc
 from threading import Event

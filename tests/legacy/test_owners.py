@@ -1,7 +1,5 @@
 """Only the holder of a reference is sent a delta from it, in the legacy API too."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.server import SimpleClientManager

@@ -1,7 +1,5 @@
 """Without Flower's legacy API, or without our package for it, only its names fail."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compression under Flower's secure aggregation: the ways, the sums and the privacy."""
 
-from __future__ import annotations
-
 import logging
 import re
 from copy import deepcopy

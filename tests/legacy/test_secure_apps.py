@@ -1,7 +1,5 @@
 """Apps with secure aggregation as people write them, and what their logs advise."""
 
-from __future__ import annotations
-
 import logging
 from types import FunctionType
 

@@ -1,7 +1,5 @@
 """What a deployed client imports under secure aggregation."""
 
-from __future__ import annotations
-
 from flwr.app import Context, RecordDict
 from flwr.client import NumPyClient
 from flwr.client.mod import secaggplus_mod

@@ -1,7 +1,5 @@
 """Secure sums of other replies than trained weights, and of faulty replies."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.client.mod import secaggplus_mod

@@ -1,7 +1,5 @@
 """How each kind of array is sent under secure aggregation, in both directions."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Legacy strategies and servers behave under `Compressed` as they do without it."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import pickle

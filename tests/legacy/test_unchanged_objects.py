@@ -1,7 +1,5 @@
 """A legacy app's objects stay as they were, and so does a call that is sent again."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The arithmetic of windows, on sums whose masks the tests know."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 

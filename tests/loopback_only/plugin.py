@@ -1,7 +1,5 @@
 """Pytest plugin that fails a test if one of its processes contacts another host."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

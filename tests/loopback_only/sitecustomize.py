@@ -12,8 +12,6 @@ active, and sees the address itself, so a proxy on this machine makes no differe
 Only the standard library is imported, since tests also start other environments.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import gc

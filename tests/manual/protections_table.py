@@ -1,7 +1,5 @@
 """Write the presets' table: ``python -m tests.manual.protections_table``."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

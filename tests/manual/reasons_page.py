@@ -1,7 +1,5 @@
 """Generate docs/reference/reasons.md: ``python -m tests.manual.reasons_page``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

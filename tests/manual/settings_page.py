@@ -1,7 +1,5 @@
 """Generate docs/reference/settings.md: ``python -m tests.manual.settings_page``."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping

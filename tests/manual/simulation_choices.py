@@ -4,8 +4,6 @@ Run ``python -m tests.manual.simulation_choices`` after adding a model, a datase
 another name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The map in docs/development/architecture.md has every folder."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Links between the Markdown files resolve, including their anchors."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator

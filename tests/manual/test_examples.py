@@ -1,7 +1,5 @@
 """The manual's examples run, and the logs that it quotes are what a user sees."""
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The manual's figures come from stored runs, whose release it names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The recipes for one's own data run as printed, from a folder outside the clone."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

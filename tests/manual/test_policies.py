@@ -1,7 +1,5 @@
 """A change of the precision policy outdates the stored runs that it can affect."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

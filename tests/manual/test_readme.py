@@ -1,7 +1,5 @@
 """The README's Python lines run as printed, and save what the README claims."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """docs/reference/settings.md is up to date, and covers every setting and metric."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """docs/reference/simulations.md names every choice of ``fl-lowrank simulate``."""
 
-from __future__ import annotations
-
 from tests.manual.simulation_choices import PAGE, render
 
 

@@ -1,7 +1,5 @@
 """The printed recipe writes each round to TensorBoard before the next one starts."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

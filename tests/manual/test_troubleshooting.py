@@ -1,7 +1,5 @@
 """The messages that docs/reference/troubleshooting.md quotes exist in the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 

@@ -1,7 +1,5 @@
 """The tutorial notebook runs, and its outputs show what its text claims."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import os

@@ -1,7 +1,5 @@
 """The example and the version in docs/development/wire-format.md are true."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

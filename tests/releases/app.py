@@ -4,8 +4,6 @@ The same module runs with today's code and with that of every earlier release. S
 and clients exchange only Flower's protobuf bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias

@@ -1,7 +1,5 @@
 """A client that trains arrays of any layout, with the code of any release."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Servers for the clients of ``changing_client.py``, with this release or with 0.22."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple

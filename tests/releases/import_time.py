@@ -4,8 +4,6 @@ Run ``python -m tests.releases.import_time COMMIT``. Each measurement is a fork 
 process that has imported PyTorch and Flower, but not fl-lowrank, so it needs POSIX.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import importlib

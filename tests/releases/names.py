@@ -4,8 +4,6 @@ A signature is a list of parameters as a definition writes them, such as
 ``["x", "*", "seed=0"]``. A name that cannot be called has the signature None.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import pkgutil

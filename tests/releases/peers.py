@@ -3,8 +3,6 @@
 A release runs in one subprocess for all runs of a test, since imports take seconds.
 """
 
-from __future__ import annotations
-
 import gc
 import io
 import logging

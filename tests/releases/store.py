@@ -4,8 +4,6 @@ Run ``python -m tests.releases.store`` on a released commit, and commit the file
 it replaces in ``tests/releases/stored``.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Release 0.22 and this one refuse each other, and its sampled runs resume cheaply."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """A run resumes from the files that a release, taken from git's history, writes."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 from pathlib import Path

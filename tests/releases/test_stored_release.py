@@ -1,7 +1,5 @@
 """The last release's names and files still work. No test here needs git's history."""
 
-from __future__ import annotations
-
 import json
 import logging
 import runpy

@@ -1,7 +1,5 @@
 """The ServerApp and ClientApp of the simulations, on the loopback grid."""
 
-from __future__ import annotations
-
 import io
 import json
 from dataclasses import replace

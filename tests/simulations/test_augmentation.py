@@ -1,7 +1,5 @@
 """Random crops and flips equal those that slicing gives."""
 
-from __future__ import annotations
-
 import itertools
 
 import numpy as np

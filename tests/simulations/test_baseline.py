@@ -1,7 +1,5 @@
 """The stored uncompressed baseline of `make run` still matches the code."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The byte limits of the run config, and the experiment ``device-limits``."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A simulated client computes on its own samples what plain PyTorch computes."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict

@@ -1,7 +1,5 @@
 """A client's exception ends a simulated run; faults do not, and show in the report."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Comparisons of custom settings, from the command line to the report."""
 
-from __future__ import annotations
-
 import io
 import json
 from pathlib import Path

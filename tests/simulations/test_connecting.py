@@ -1,7 +1,5 @@
 """The server waits for clients that connect after the run was submitted."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Training and evaluation convert the user's images in the same way."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The user's own data are converted as the manual says, or rejected with the cause."""
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 from zipfile import ZipFile

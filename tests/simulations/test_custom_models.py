@@ -1,7 +1,5 @@
 """Ordinary modules train in the simulations, and a mismatch is explained."""
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Downloads of datasets, from an HTTP server on the loopback address."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import socket

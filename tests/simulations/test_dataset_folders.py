@@ -1,7 +1,5 @@
 """Where built-in datasets are found, and in which layouts."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import pickle

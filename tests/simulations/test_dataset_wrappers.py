@@ -1,7 +1,5 @@
 """Wrappers, samplers and rows are read whole and with the right classes, or refused."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Interrupted, repeated and redirected downloads, from a server on this machine."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """A resume needs only the folder's name, and does not change the result."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

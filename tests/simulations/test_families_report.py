@@ -1,7 +1,5 @@
 """A comparison shows its compression error, its spread, and what it was tuned for."""
 
-from __future__ import annotations
-
 import io
 
 import numpy as np

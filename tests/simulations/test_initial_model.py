@@ -1,7 +1,5 @@
 """``initial-model = "seed"``: clients build the initial model themselves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

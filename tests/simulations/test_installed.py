@@ -1,7 +1,5 @@
 """``fl-lowrank simulate``, installed outside the clone and run on a user's files."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

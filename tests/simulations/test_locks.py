@@ -1,7 +1,5 @@
 """Locks on network drives, where lock files go stale and locking can fail."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

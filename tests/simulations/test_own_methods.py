@@ -1,7 +1,5 @@
 """A researcher's own compressor or strategy enters a simulation."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulations import server_app

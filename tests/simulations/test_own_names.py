@@ -1,7 +1,5 @@
 """``labels.json`` renames the rows of a report."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

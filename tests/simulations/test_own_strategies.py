@@ -1,7 +1,5 @@
 """A user's strategy behaves in a simulation as in plain Flower, and repeatably."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

@@ -4,8 +4,6 @@ The federation takes only the data, the partition, the batch order and the initi
 from the simulations.
 """
 
-from __future__ import annotations
-
 import copy
 import csv
 import json

@@ -1,7 +1,5 @@
 """The command names ignored settings, and repeats the server's warnings."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Paired differences, rare classes, ``summary.csv`` and the trade-off figure."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What a reader sees: figures, tables in 80 columns, and progress lines."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Resuming stopped runs and moved folders neither loses nor mixes results."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Each run gets its own partition, and each sample keeps its label and owner."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

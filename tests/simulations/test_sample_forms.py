@@ -1,7 +1,5 @@
 """A user's model gets the batches of a DataLoader, and its output is read rightly."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import replace

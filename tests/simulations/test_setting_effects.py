@@ -1,7 +1,5 @@
 """Each setting of a simulation changes the result that it is meant to change."""
 
-from __future__ import annotations
-
 import functools
 import math
 import tempfile

@@ -1,7 +1,5 @@
 """Language model training under client crashes, lost replies and a restart."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Nodes with their own files use the server's classes and scaling."""
 
-from __future__ import annotations
-
 import sys
 
 import numpy as np

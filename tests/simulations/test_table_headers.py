@@ -1,7 +1,5 @@
 """Tables whose header is missing, repeated, or lacks a cell for R's row names."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A lack of RAM is explained at every step of loading a table."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A CSV file is read by the manual's rules, in the forms in which people save it."""
 
-from __future__ import annotations
-
 import ntpath
 import re
 import sys

@@ -1,7 +1,5 @@
 """``traffic.pdf``, the figure for one column of a paper."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from itertools import pairwise

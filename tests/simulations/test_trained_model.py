@@ -1,7 +1,5 @@
 """A result folder says how to use its model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

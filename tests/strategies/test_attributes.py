@@ -1,7 +1,5 @@
 """Patches and copies of `Compressed`, which forwards its attributes."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import weakref

@@ -1,7 +1,5 @@
 """What Flower, the user's code and the inner strategy see of the messages."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.app import (
     ArrayRecord,

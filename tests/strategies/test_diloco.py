@@ -1,7 +1,5 @@
 """DiLoCo's outer step equals that of PyTorch's SGD with Nesterov momentum."""
 
-from __future__ import annotations
-
 import torch
 
 from fl_lowrank.strategies import Compressed, DiLoCo

@@ -1,7 +1,5 @@
 """FedBuff: asynchronous training from buffered updates, plain and compressed."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """No setting is ignored, on any front end, however the user gives it."""
 
-from __future__ import annotations
-
 import pickle
 from itertools import product
 

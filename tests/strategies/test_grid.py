@@ -1,7 +1,5 @@
 """`CompressedGrid` compresses custom loops without changing their results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 

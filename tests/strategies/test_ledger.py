@@ -1,7 +1,5 @@
 """The ledger's byte counts match the arrays in the serialized messages."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Optimizer moments are averaged by the server, and compressed in both directions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

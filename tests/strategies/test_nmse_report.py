@@ -1,7 +1,5 @@
 """The ledger reports the compression error of every lossy uplink."""
 
-from __future__ import annotations
-
 import logging
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An app's unit tests can call a wrapped strategy's methods without a run."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 import numpy as np

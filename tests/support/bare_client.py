@@ -1,7 +1,5 @@
 """A NumPy client that answers recorded messages, and imports no PyTorch itself."""
 
-from __future__ import annotations
-
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 

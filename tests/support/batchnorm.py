@@ -1,7 +1,5 @@
 """A small network with BatchNorm, and a ClientApp that trains it on non-IID data."""
 
-from __future__ import annotations
-
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp

@@ -1,7 +1,5 @@
 """Sample client states, and helpers to serialize and compare them."""
 
-from __future__ import annotations
-
 from io import BytesIO
 
 import torch

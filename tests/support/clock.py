@@ -1,7 +1,5 @@
 """A clock that tests control, so that the machine's load cannot cause a timeout."""
 
-from __future__ import annotations
-
 import datetime
 import sys
 import time

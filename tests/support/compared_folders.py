@@ -1,7 +1,5 @@
 """The folder of the app in `tests.compare.app`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 APP = Path(__file__).parents[1] / "compare" / "app.py"

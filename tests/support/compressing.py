@@ -1,7 +1,5 @@
 """Helpers for the compressor tests."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import torch

@@ -1,7 +1,5 @@
 """A consensus relay and its nodes, without Flower, on a network that loses messages."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Small files in the formats in which the built-in datasets are published."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import pickle

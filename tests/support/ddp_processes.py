@@ -1,7 +1,5 @@
 """A `torch.distributed` process group that uses only the loopback interface."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import traceback

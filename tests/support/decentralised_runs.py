@@ -1,7 +1,5 @@
 """A small decentralized federation on the loopback grid."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Apps that classify digits, and their accuracy with and without compression."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

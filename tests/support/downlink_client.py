@@ -1,7 +1,5 @@
 """A client of the compressed downlink, and a chain of deltas for it."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict

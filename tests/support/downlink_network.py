@@ -1,7 +1,5 @@
 """A downlink with its clients, without Flower's messages."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Small federations with a compressed downlink."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from flwr.app import ArrayRecord, Message

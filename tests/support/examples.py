@@ -1,7 +1,5 @@
 """Run the apps in ``examples/`` on the loopback grid."""
 
-from __future__ import annotations
-
 import importlib
 from pathlib import Path
 from typing import Any

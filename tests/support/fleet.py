@@ -1,7 +1,5 @@
 """A fleet whose clients can restart, leave and lose their state."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

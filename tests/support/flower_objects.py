@@ -1,7 +1,5 @@
 """The objects in which a deployed Flower sends a message, one HTTP request each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

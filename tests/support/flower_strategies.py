@@ -1,7 +1,5 @@
 """Flower's strategies, split into linear ones and those needing individual updates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from flwr.serverapp.strategy import (

@@ -1,7 +1,5 @@
 """Helpers for tests of untrusted input: valid, corrupted and forged messages."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs one small app on each front end, and records what its clients are asked."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Measures the arrays that an object keeps alive, without knowing its classes."""
 
-from __future__ import annotations
-
 import gc
 from types import FunctionType, ModuleType
 

@@ -1,7 +1,5 @@
 """Wrappers of an app, of either API, that only pass calls on to another strategy."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from flwr.server.strategy import Strategy as LegacyStrategy

@@ -3,8 +3,6 @@
 The fixture ``deployed`` combines the two classes.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """Records messages, and lists the modules that a new process imports for them."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import subprocess

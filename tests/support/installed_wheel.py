@@ -1,7 +1,5 @@
 """Build the wheel, and install it in an environment without the clone."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

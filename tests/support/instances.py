@@ -3,8 +3,6 @@
 A compressor without a row in the table below is tested with its ``example_specs``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Ways in which a client can make its reply invalid."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Callable

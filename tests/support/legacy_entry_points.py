@@ -1,7 +1,5 @@
 """Start legacy apps as processes, or as a ServerApp on the loopback grid."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Run one with ``python -m tests.support.legacy_programs FUNCTION ARGUMENTS``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """A small legacy app, and Flower's own ``Server`` over in-process proxies."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from typing import Any

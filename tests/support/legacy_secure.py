@@ -1,7 +1,5 @@
 """Small apps with Flower's secure aggregation, whose true means are known."""
 
-from __future__ import annotations
-
 import json
 import logging
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Clients of which the last has byte limits, and the sizes that pass their mods."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 import numpy as np

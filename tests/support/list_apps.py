@@ -1,7 +1,5 @@
 """Runs an app on lists of arrays with either Flower API, plain or compressed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Imitates the file locks of network drives."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

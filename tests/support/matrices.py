@@ -1,7 +1,5 @@
 """Matrices with a known spectrum, and the low-rank methods that compress them."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Helpers for tests in which Flower has lost one of its private names."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

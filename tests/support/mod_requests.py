@@ -1,7 +1,5 @@
 """A client with `CompressionMod`, and the requests that tests construct for it."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

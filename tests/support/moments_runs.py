@@ -1,7 +1,5 @@
 """A small federation whose clients train with an optimizer that has moments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

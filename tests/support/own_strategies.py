@@ -1,7 +1,5 @@
 """Strategies as a researcher passes them to ``fl-lowrank simulate --strategy``."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

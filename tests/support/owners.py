@@ -1,7 +1,5 @@
 """A fleet that logs its messages, for the tests of who owns a reference."""
 
-from __future__ import annotations
-
 from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.downlink.reference_model import ZERO_MODEL
 

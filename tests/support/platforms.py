@@ -1,7 +1,5 @@
 """A marker for tests that cannot run on Windows."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

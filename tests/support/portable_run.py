@@ -1,7 +1,5 @@
 """A short run with state files and a checkpoint, for a process with fewer modules."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each process is forked from one that has only imported PyTorch, which saves seconds.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Small, untrained architectures from torchvision, timm and transformers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -4,8 +4,6 @@ As with a SuperLink, a message expires while it is queued, and a reply is refuse
 upload would begin after that time. Client 0 has the link under test.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """Seeded random arrays for the tests of array plans."""
 
-from __future__ import annotations
-
 import numpy as np
 
 

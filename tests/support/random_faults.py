@@ -1,7 +1,5 @@
 """Mixtures of random faults for the loopback grid."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fl_lowrank.tools.testing import (

@@ -5,8 +5,6 @@ program writes to a JSON file how far the compressed model is from the plain one
 how far the plain model is from the initial one.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

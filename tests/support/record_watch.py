@@ -1,7 +1,5 @@
 """Notices changes to the records that an app or a mod keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import is_dataclass

@@ -1,7 +1,5 @@
 """Handmade result folders, and their reports."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

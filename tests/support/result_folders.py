@@ -1,7 +1,5 @@
 """Run ``fl-lowrank simulate`` in this process, with an engine that tests control."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import shlex

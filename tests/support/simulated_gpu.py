@@ -5,8 +5,6 @@ on the CPU, but like CUDA tensors they cannot be mixed with CPU tensors or conve
 NumPy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run ``python -m simulations`` in a subprocess, and find its leftover processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

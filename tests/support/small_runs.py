@@ -1,7 +1,5 @@
 """Small federations on the loopback grid, and their results computed without Flower."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

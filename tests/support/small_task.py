@@ -1,7 +1,5 @@
 """A user's dataset and model, on which a simulation takes a fraction of a second."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset

@@ -1,7 +1,5 @@
 """The repository's source files, and what they import."""
 
-from __future__ import annotations
-
 import ast
 import re
 from functools import cache

@@ -1,7 +1,5 @@
 """Processes that write one client's state concurrently, or until they are killed."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Flower's code thus decides when a reply is dropped. Each node is a thread.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event

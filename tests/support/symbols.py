@@ -1,7 +1,5 @@
 """Sample symbols and streams for the tests of the entropy coders."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

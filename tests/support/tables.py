@@ -1,7 +1,5 @@
 """Saves a table in the working folder, and reads it as ``--dataset`` does."""
 
-from __future__ import annotations
-
 from simulations.data.custom import load_custom_dataset
 from simulations.settings import sources
 

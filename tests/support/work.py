@@ -1,7 +1,5 @@
 """Counts work instead of timing it, since times depend on the machine's load."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

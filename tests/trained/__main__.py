@@ -3,8 +3,6 @@
 Exit with 1 if an app fails, or is worse than in a given commit.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

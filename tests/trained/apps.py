@@ -1,7 +1,5 @@
 """The apps: tasks crossed with forms of federation, APIs and presets."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from itertools import product

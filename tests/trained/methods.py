@@ -1,7 +1,5 @@
 """Federated methods, written once for both of Flower's APIs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Runs an app on either API, with compression or with plain Flower."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict

@@ -1,7 +1,5 @@
 """Compares each client's loss on the models that it receives with plain Flower's."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Small models with their data, each sensitive to another kind of error."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache

@@ -1,7 +1,5 @@
 """A sample of the apps trains as well as with plain Flower."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The client trains as usual; two lines load and return the optimizer's moments."""
 
-from __future__ import annotations
-
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp

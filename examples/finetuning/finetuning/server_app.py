@@ -1,7 +1,5 @@
 """The server averages adapters and moments, evaluates the model, and saves it."""
 
-from __future__ import annotations
-
 from logging import getLogger
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A chat model learns to answer instructions. Any other model learns to continue s
 from plays.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ A record is a dict of strings. An instruction has the keys of the Alpaca dataset
 ``text``.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

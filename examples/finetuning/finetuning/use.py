@@ -3,8 +3,6 @@
 ``python -m finetuning.use FOLDER "What does json.dumps do?"``
 """
 
-from __future__ import annotations
-
 import sys
 
 import torch

@@ -1,7 +1,5 @@
 """The ClientApp. Adding `CompressionMod` is the only change for compression."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 

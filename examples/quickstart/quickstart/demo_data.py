@@ -3,8 +3,6 @@
 Each file has the arrays ``images`` (8 x 8 pixels, values 0 to 16) and ``labels``.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The ServerApp. Wrapping the strategy in `Compressed` is the only change."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, ConfigRecord, Context
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg

@@ -1,7 +1,5 @@
 """The model, data loading and training, in plain PyTorch."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from sklearn.datasets import load_digits

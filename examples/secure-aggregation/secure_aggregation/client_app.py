@@ -1,7 +1,5 @@
 """The ClientApp. `CompressionMod()` before Flower's mod is the only change."""
 
-from __future__ import annotations
-
 from flwr.app import Context
 from flwr.client import Client, NumPyClient
 from flwr.client.mod import secaggplus_mod

@@ -1,7 +1,5 @@
 """The ServerApp. Wrapping the strategy in `Compressed` is the only change."""
 
-from __future__ import annotations
-
 from flwr.app import Context
 from flwr.common import ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerConfig

@@ -1,7 +1,5 @@
 """The model, the data and the training, in plain PyTorch."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from sklearn.datasets import load_digits

@@ -4,8 +4,6 @@ The updates of a large model are mostly noise, which a tight error target would 
 three or four bits per entry. With error feedback, the rest can wait for a later round.
 """
 
-from __future__ import annotations
-
 #: The limit never raises the error beyond this, the default uplink's last target.
 MAX_LIMITED_NMSE = 0.3
 #: Smaller messages are cheap, so small models keep their precision.

@@ -1,7 +1,5 @@
 """`Budget`: compression under a hard limit on the message size."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Estimates the bits and the error of quantizing entries, from a sample of them."""
 
-from __future__ import annotations
-
 import sys
 from functools import cached_property
 

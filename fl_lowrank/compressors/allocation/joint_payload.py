@@ -7,8 +7,6 @@ them, so they need no scale. All other values are sent as sparse entries, whose 
 skip the matrices. Each segment may have a separate unit, a power of sqrt(2).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

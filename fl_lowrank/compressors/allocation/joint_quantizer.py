@@ -5,8 +5,6 @@ the step: one more bit for a value divides its squared error by four. Each matri
 the rank, possibly 0, at which its factors and the entries that they leave cost least.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ of the shorter side are kept, so the matrices need not stay in RAM. Small matric
 one shape are batched, since the call overhead of their products exceeds their cost.
 """
 
-from __future__ import annotations
-
 from functools import cached_property, lru_cache
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ message is encoded once. If it misses its target, it calibrates the estimates fo
 next attempt. After a near miss, only some of its shards are encoded again.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

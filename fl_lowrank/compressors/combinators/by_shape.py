@@ -1,7 +1,5 @@
 """Combinators that flatten a tensor (`Flat`) or dispatch on its size (`BySize`)."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

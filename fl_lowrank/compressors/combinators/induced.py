@@ -1,7 +1,5 @@
 """`Induced`, which makes a biased compressor unbiased."""
 
-from __future__ import annotations
-
 import math
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace

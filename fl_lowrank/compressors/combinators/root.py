@@ -6,8 +6,6 @@ exponents. The square roots of second moments are also close to rank 1: they are
 approximated by the outer product of their row and column means.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -14,8 +14,6 @@ Differences: two transforms over overlapping windows are used instead of padding
 power of two.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """`Then` (``>>``), which chains two compressors, and `Shrunk`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ of systematic sampling, II", Annals of Mathematical Statistics 1949) instead of
 independently. The probabilities are the same, but at most r triples are sent.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

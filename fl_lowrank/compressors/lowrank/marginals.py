@@ -12,8 +12,6 @@ Differences: the means are taken over the square roots, which Adam divides by, a
 their logarithms are sent, quantized and entropy coded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The shapes in which tensors are viewed for matrix and tensor factorizations."""
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor

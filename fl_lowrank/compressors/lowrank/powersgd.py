@@ -13,8 +13,6 @@ helps a chained quantizer. A warm start that no longer captures the input is rep
 a Gaussian one, so the guarantee of a cold start holds for every message.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

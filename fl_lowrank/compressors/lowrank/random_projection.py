@@ -23,8 +23,6 @@ and indices are generated from integers, so the encoder and decoder have the sam
 to rounding on any device, and Om is applied in O(m n log n) without being formed.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Rank selection for low-rank compressors: a fixed rank, or a budget of values."""
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from dataclasses import dataclass, field

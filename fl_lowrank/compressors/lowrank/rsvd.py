@@ -10,8 +10,6 @@ it captures enough energy. Their algorithm 4.2 adds columns one at a time until 
 probabilistic bound is met.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

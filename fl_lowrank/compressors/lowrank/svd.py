@@ -14,8 +14,6 @@ C. Eckart, G. Young, "The approximation of one matrix by another of lower rank",
 Psychometrika 1936.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from dataclasses import dataclass, field

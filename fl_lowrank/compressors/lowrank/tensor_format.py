@@ -11,8 +11,6 @@ the result, as in reverse water-filling, so a quantizer chained with ``>>`` can 
 single step for all values.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Sequence

@@ -16,8 +16,6 @@ components (see `tensor_format`). The row and column dimensions of a matrix are 
 paired.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

@@ -15,8 +15,6 @@ to the later dimensions. The basis vectors are scaled to the norms of their comp
 (see `tensor_format`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

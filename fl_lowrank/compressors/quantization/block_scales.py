@@ -10,8 +10,6 @@ differ by more than a factor of 2^27. Blocks more than 2^95 times smaller than t
 largest are sent as zero.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ of levels for pairing):
 - Whether two levels are coded as one symbol.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

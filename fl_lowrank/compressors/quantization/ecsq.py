@@ -21,8 +21,6 @@ Difference: all levels share one scale instead of having a centroid each, so the
 works for any distribution.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

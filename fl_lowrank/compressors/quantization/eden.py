@@ -46,8 +46,6 @@ padded vector; fractional rates mix M and M + 1 levels instead of two numbers of
 symbols are entropy coded.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ the rest have M ("coarse"). Entries with two levels are sent as one sign bit eac
 Entries with a single level, which is 0, are not sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

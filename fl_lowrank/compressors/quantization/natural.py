@@ -19,8 +19,6 @@ Differences: exponents are entropy coded relative to the largest; all dtypes,
 subnormal numbers and zeros are covered.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ Differences: the levels are entropy coded together with their signs. The varianc
 is tight, and smaller than the published one; see `NaturalDithering`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

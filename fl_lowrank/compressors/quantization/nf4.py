@@ -12,8 +12,6 @@ Differences: the codes are entropy coded instead of packed. With double quantiza
 block whose rounded scale would make the error exceed the block is sent as zeros.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from itertools import pairwise

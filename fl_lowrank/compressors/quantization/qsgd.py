@@ -13,8 +13,6 @@ published ones. TernGrad's gradient clipping at 2.5 standard deviations is omitt
 because it is biased, and each tensor has a separate scale.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

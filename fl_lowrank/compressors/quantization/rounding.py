@@ -1,7 +1,5 @@
 """Rounding of vectors to integer multiples of one step, in cache-sized chunks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

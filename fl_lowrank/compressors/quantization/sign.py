@@ -12,8 +12,6 @@ the bound accounts for this. Blocks may have separate scales. Scales are rounded
 so the norm of the output never exceeds that of the input.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any, ClassVar

@@ -20,8 +20,6 @@ least-squares scale ``<x, k> / |k|^2`` for the levels k. Its error is never larg
 with the scale ``2 h |x|``, and inputs of constant magnitude are reconstructed exactly.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -27,8 +27,6 @@ Differences: the entropy coder conditions on one of the 32 random bits of u.
 Conditioning on all of them would give the factors 1.09, 1.12, 1.15, 1.22 and 1.38.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -20,8 +20,6 @@ Differences: levels are entropy coded; scales are float16, rounded up before the
 levels are chosen, so that no entry lies beyond level s.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The payload format of sketches: construction, validation, summation and decoding."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -21,8 +21,6 @@ entry never collides with itself. Counts cannot overflow, since they are derived
 the positions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

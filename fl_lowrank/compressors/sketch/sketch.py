@@ -51,8 +51,6 @@ last bit the paper's code overwrites. Positions are coded near their entropy and
 by OR. The largest entries are selected. See `peeling` for the hash.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

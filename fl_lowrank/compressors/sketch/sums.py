@@ -1,7 +1,5 @@
 """Aggregation of sketches: sum first, then decode once."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

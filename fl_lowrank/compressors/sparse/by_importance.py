@@ -35,8 +35,6 @@ Ties between weights are broken by the larger ``|x_i|``, so with equal weights t
 greedy operators reduce to ``topk``.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ Differences: a dimension need not be a multiple of the chunk size, since the chu
 the edges may be smaller. Positions are entropy coded, and zeros are not sent.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterator

@@ -10,8 +10,6 @@ weighting. W. Madow, "On the Theory of Systematic Sampling, II", Annals of Mathe
 Statistics, 1949: fixed-size samples with given inclusion probabilities.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

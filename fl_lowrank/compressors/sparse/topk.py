@@ -12,8 +12,6 @@ Differences: index sets are entropy coded, so they cost about ``log2 C(d, k)`` b
 rather than ``k log2 d``. Selected entries that are zero are not sent.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -4,8 +4,6 @@ All blocks share one sequence of directions. A matrix product compares a chunk o
 directions with all blocks that are still unmatched.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

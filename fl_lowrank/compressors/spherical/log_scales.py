@@ -3,8 +3,6 @@
 The integer level l represents ``2^(l / L)``; see `powers_of_two`.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -13,8 +13,6 @@ a vector of such variates divided by its norm. The polynomial approximations hav
 error of 1e-9, far below that grid.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -41,8 +41,6 @@ Differences: the method is applied blockwise. The projection is sent instead of
 unbiased form is the paper's operator divided by its mean shrinkage.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import lru_cache

@@ -10,8 +10,6 @@ Over a network, where messages can be lost, `Relay` is the server side of the pr
 and `client_state` the client side.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ...runtime.lazy_names import build_dir, import_on_use, locate_names

@@ -1,7 +1,5 @@
 """Selection of the edges that mix at a step: periodic, random or asynchronous."""
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Iterable, Sequence

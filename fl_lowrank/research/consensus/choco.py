@@ -18,8 +18,6 @@ that a step can skip edges (in float32, the sum also let the mean drift by 6e-5 
 steps). The rounding residual of x is stored; see `rounding_residual`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """Per-edge communication cost, counted as if neighbors had direct links."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import torch

@@ -4,8 +4,6 @@ Parameters come first, followed by BatchNorm running statistics and other lossle
 arrays. Integer arrays are not part of the row; each vertex keeps its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import torch

@@ -6,8 +6,6 @@ public copies. The corrections of a round sum to zero, up to float64 rounding, s
 delivering one late does not shift the average.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

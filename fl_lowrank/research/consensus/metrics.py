@@ -1,7 +1,5 @@
 """The average of the vertices' models, and their consensus distance."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ For a model of T arrays, the body inside `framing.seal` is::
     rest       the complete public copy; empty for none
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -8,8 +8,6 @@ same rounding error could repeat at every step: under a constant pull, float32 s
 the mean by 1e-8 of its norm per step, or 1e-4 in 10^4 steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -3,8 +3,6 @@
 The step size for which convergence is proven is hundreds of times too small.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Sequence

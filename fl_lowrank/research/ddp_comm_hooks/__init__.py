@@ -18,8 +18,6 @@ unchanged. The error-feedback state of a parameter that no process has used in a
 is also unchanged.
 """
 
-from __future__ import annotations
-
 from .compression import CompressionState, compression_hook
 
 __all__ = ["CompressionState", "compression_hook"]

@@ -1,7 +1,5 @@
 """Which parameters have received a gradient in a step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Any

@@ -31,8 +31,6 @@ accepted trial increases it. Only gradients are needed, and each trial costs one
 whether or not it is accepted.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ...runtime.lazy_names import build_dir, import_on_use, locate_names

@@ -1,7 +1,5 @@
 """Feasible sets for importance weights, each with its descent step."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass

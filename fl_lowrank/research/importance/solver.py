@@ -1,7 +1,5 @@
 """A first-order solver for importance weights, with adaptive step sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias

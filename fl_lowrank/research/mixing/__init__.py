@@ -1,7 +1,5 @@
 """Mixing weights for gossip averaging on a graph, and the averaging step itself."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ...runtime.lazy_names import build_dir, import_on_use

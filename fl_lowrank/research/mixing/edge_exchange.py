@@ -15,8 +15,6 @@ pull it accumulates. Training therefore computes a `flow` in float64 and keeps t
 rounding residual; see `consensus.rounding_residual`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

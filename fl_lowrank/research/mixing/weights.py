@@ -12,8 +12,6 @@ Letters 53, 2004: best constant weight (section 4.1), fastest weights as a semid
 program (section 3).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any

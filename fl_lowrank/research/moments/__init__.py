@@ -1,7 +1,5 @@
 """Exchange of optimizer state (moments): array names, compressors and messages."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from ...runtime.lazy_names import build_dir, import_on_use

@@ -11,8 +11,6 @@ the first moments remain, the optimizer steps explode. Second moments are theref
 compressed only through their square roots; see `Marginals` and `Root`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain

@@ -12,8 +12,6 @@ violation. `check_all` runs all checks and reports all failures together::
 Each check also registers the compressor's class, see `fl_lowrank.register`.
 """
 
-from __future__ import annotations
-
 from .additive import check_add_equals_sum_of_decodes
 from .domain import (
     check_handles_scalar_empty_and_one,

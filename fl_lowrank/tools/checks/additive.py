@@ -1,7 +1,5 @@
 """Check for compressors whose payloads can be summed in compressed form."""
 
-from __future__ import annotations
-
 import torch
 
 from ...compressors import decoders

@@ -1,7 +1,5 @@
 """Checks of edge-case inputs: zeros, tiny tensors, and extreme or non-finite values."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """Test tensors for the contract checks, and their rounding tolerances."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

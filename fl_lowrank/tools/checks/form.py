@@ -1,7 +1,5 @@
 """Deterministic checks: serialization, shapes, purity and spec strings."""
 
-from __future__ import annotations
-
 import inspect
 
 import torch

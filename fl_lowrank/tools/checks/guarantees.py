@@ -12,8 +12,6 @@ standard errors below the bound. A violated bound then passes with probability 4
 `DRAWS` messages would find. Neither detects rare outliers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@
 Actual sizes are always measured, as ``len(pack(payload))``.
 """
 
-from __future__ import annotations
-
 import math
 from functools import singledispatch
 

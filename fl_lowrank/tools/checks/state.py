@@ -1,7 +1,5 @@
 """Checks of the state that a compressor keeps between messages."""
 
-from __future__ import annotations
-
 import torch
 
 from ...compressors import decoders

@@ -3,8 +3,6 @@
 `guarantees` describes the statistical tests and their false-alarm rates.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """The list of contract checks, their shapes and dtypes, and functions to run them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 

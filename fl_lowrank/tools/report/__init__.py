@@ -4,8 +4,6 @@ They estimate the communication cost before any training. ``python -m fl_lowrank
 prints them.
 """
 
-from __future__ import annotations
-
 from .arrays import is_mask
 from .catalogue import DEFAULT, EXAMPLES, catalogue, examples
 from .files import largest, read_model, read_tensors

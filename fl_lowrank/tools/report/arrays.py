@@ -1,7 +1,5 @@
 """Conversion of arrays to the dense, real-valued tensors that a client would send."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, TypeAlias, TypeGuard
 

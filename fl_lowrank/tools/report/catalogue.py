@@ -1,7 +1,5 @@
 """Example spec strings for every compressor, at one or several rates."""
 
-from __future__ import annotations
-
 from ...compressors.plugins import BUILTIN_NAMES
 from ...compressors.registry import COMPRESSORS, list_examples
 from ...defaults import DEFAULT_UPLINK

@@ -1,7 +1,5 @@
 """Extraction of the model from a training checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from ...errors import InputError

@@ -1,7 +1,5 @@
 """Safe loading of tensors from untrusted files; no code in a file is executed."""
 
-from __future__ import annotations
-
 import importlib
 import pickle
 import re

@@ -1,7 +1,5 @@
 """Measurement of one compressor on one tensor: serialized size, error and time."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

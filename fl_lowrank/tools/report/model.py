@@ -1,7 +1,5 @@
 """Per-tensor measurement of a compressed model update, without training."""
 
-from __future__ import annotations
-
 import itertools
 import operator
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Progress display for long-running measurements."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from rich import progress

@@ -1,7 +1,5 @@
 """Plain-text tables for terminals and files."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import shutil

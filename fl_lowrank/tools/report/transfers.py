@@ -1,7 +1,5 @@
 """End-to-end time to encode, transfer and decode an update, for each compressor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

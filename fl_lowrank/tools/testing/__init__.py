@@ -7,8 +7,6 @@ erases their state. `TimedGrid` adds a virtual clock. The pytest fixture in `fix
 creates both.
 """
 
-from __future__ import annotations
-
 from .faults import (
     DELIVERED,
     DUPLICATED,

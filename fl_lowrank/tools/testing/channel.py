@@ -1,7 +1,5 @@
 """One direction of the simulated network: packets in flight and their arrival."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ order messages arrive (`Faults.shuffle`). An exchange is one non-empty
 partition ID.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field

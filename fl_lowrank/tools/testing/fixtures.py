@@ -1,7 +1,5 @@
 """A fixture, enabled by ``pytest_plugins = ["fl_lowrank.tools.testing.fixtures"]``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

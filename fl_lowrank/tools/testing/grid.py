@@ -1,7 +1,5 @@
 """`LoopbackGrid`: the Grid that strategies use in tests."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The simulated network of a `LoopbackGrid`, which carries requests and replies."""
 
-from __future__ import annotations
-
 import copy
 import random
 import uuid

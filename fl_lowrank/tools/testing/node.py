@@ -1,7 +1,5 @@
 """One simulated node: its Context, and a call of its ClientApp that may crash."""
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections.abc import Callable, Mapping, Sequence

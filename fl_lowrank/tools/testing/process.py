@@ -1,7 +1,5 @@
 """Runs a call in a new process, as a SuperNode does for each message."""
 
-from __future__ import annotations
-
 import pickle
 import random
 import traceback

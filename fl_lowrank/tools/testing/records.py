@@ -1,7 +1,5 @@
 """The log of a `LoopbackGrid`: every message sent, and what happened to it."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A virtual clock makes it possible to test stragglers and slow links before deploying.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ Flower has no public API to create a message outside its own runtime, to assign 
 message ID, or to serialize a message.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

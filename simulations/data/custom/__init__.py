@@ -1,7 +1,5 @@
 """The user's own data: a table, an NPZ file, or a function that returns datasets."""
 
-from __future__ import annotations
-
 from .dataset import CustomDataset
 from .labels import Classes
 from .load import load_custom_dataset, share_datasets

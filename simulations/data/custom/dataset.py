@@ -1,7 +1,5 @@
 """The user's dataset, whose samples are converted only where they are used."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Number the classes and the owners from 0."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Read a custom dataset once, and share it with the processes of a run."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Read an NPZ file with keys in the usual spellings, without unpickling."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Read the PyTorch datasets that the user's function has returned."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping, Sized
 from contextlib import suppress

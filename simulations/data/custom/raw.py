@@ -1,7 +1,5 @@
 """Data as the user has saved them, and the RAM that reading them takes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any

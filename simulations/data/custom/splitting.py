@@ -1,7 +1,5 @@
 """Split a single set into a training set and a test set."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from ...errors import SimulationError

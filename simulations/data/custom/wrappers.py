@@ -3,8 +3,6 @@
 Only then do their class names apply to the wrapper's labels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from inspect import getattr_static

@@ -1,7 +1,5 @@
 """Distributed gradient descent in which clients send compressed gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import torch

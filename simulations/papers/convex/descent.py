@@ -1,7 +1,5 @@
 """Gradient descent with compressed gradients: optimality gaps and message sizes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

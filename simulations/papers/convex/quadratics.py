@@ -4,8 +4,6 @@ There are no batches, local steps or messages. All values are float64, so that l
 convergence is visible down to 1e-20.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Convex problems on real datasets, each with its minimum loss."""
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Run one method with several seeds, at a tuned step size."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

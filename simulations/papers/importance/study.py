@@ -1,7 +1,5 @@
 """Importance weights: four mirror descent (MD) operators against Top-k and Rand-k."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Importance weights for all clients at once."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -7,8 +7,6 @@ state and the server's stay consistent, and stalls if they diverge.
 ``fl-lowrank simulate lossy`` runs every problem with every fault scenario.
 """
 
-from __future__ import annotations
-
 from .cases import COMMIT_RULES, SCENARIOS, SETTINGS, FaultScenario, LossyProblem, run
 from .commit_on_send import CommitOnSend
 from .descent import Descent, descend

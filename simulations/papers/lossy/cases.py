@@ -1,7 +1,5 @@
 """The problems, the fault scenarios and the commit rules that are compared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Commit on send: the usual EF21 implementation, correct only without faults."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -1,7 +1,5 @@
 """Gradient descent with injected faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

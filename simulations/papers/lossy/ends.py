@@ -1,7 +1,5 @@
 """The base class of the rules for committing EF21's state on client and server."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace

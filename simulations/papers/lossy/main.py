@@ -1,7 +1,5 @@
 """``fl-lowrank simulate lossy``: run all scenarios, and check their outcomes."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The commit protocol of `Compressed`, which tolerates lost messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 

@@ -8,8 +8,6 @@ Homomorphic compression is represented by its better variant, a sketch of the la
 entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

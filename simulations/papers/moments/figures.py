@@ -1,7 +1,5 @@
 """The plot of the comparison."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

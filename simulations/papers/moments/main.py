@@ -1,7 +1,5 @@
 """``fl-lowrank simulate moments``: measure all families, and judge the claims."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

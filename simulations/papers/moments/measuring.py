@@ -1,7 +1,5 @@
 """Measure the error of compressed moments, and of the AdamW step that uses them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The compressor families that are compared, and the search for their parameters."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

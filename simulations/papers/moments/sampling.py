@@ -1,7 +1,5 @@
 """Snapshots of AdamW's moments, taken while training a language model."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compression of AdamW's moments: what ``fl-lowrank simulate moments`` measures."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from functools import partial
 from pathlib import Path

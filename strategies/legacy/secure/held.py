@@ -1,7 +1,5 @@
 """Reconstructs the compressed models that the clients of a secure round have held."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from numpy.typing import NDArray

@@ -1,7 +1,5 @@
 """Cleanup removes old state files, and leaves other files alone."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """On a Ray cluster, a client's state follows it from machine to machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading corrupted state raises `WireError` or succeeds, with bounded memory."""
 
-from __future__ import annotations
-
 import json
 import random
 import struct

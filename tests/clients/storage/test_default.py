@@ -1,7 +1,5 @@
 """The default storage backend of a client, which the server cannot influence."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

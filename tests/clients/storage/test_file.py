@@ -1,7 +1,5 @@
 """State files are written atomically, private to their owner, and validated."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Concurrent requests to one client, in threads and in processes."""
 
-from __future__ import annotations
-
 import re
 import threading
 from itertools import pairwise

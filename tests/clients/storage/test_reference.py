@@ -1,7 +1,5 @@
 """Each reference model is stored once, for as long as a client uses it."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from pathlib import Path

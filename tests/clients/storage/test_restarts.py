@@ -1,7 +1,5 @@
 """State in files survives, even if nodes restart before every message."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

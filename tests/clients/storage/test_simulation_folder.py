@@ -1,7 +1,5 @@
 """The temporary folder of a simulation exists as long as a process uses it."""
 
-from __future__ import annotations
-
 import errno
 import multiprocessing
 import os

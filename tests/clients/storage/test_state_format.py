@@ -1,7 +1,5 @@
 """Client state round-trips through its file format and through Flower's Context."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -1,7 +1,5 @@
 """A fixture that corrupts bytes in the same way for every decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

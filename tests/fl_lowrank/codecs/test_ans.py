@@ -1,7 +1,5 @@
 """Tests for ANS coding, with both constriction and the Python coder."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for packing bit masks and unsigned integers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for coding blocks of symbols by magnitude class: sizes and invalid input."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests for the raw byte encoding of tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

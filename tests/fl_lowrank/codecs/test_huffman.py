@@ -1,7 +1,5 @@
 """A Huffman frame decodes only as the number of values that it holds."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

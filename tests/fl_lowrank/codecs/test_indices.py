@@ -1,7 +1,5 @@
 """Tests for the coding of index sets."""
 
-from __future__ import annotations
-
 import math
 import tracemalloc
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests for packed symbols: sizes, backward compatibility and invalid input."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from unittest import mock

@@ -1,7 +1,5 @@
 """The Python ANS coder writes, reads and rejects the same bytes as constriction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests for Golomb-Rice codes."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for the entropy coding of integer symbols."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for the frequency tables of the entropy coder, and for the bit reader."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import example, given

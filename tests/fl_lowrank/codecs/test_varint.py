@@ -1,7 +1,5 @@
 """Tests for varints and zigzag coding."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

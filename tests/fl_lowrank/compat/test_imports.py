@@ -1,7 +1,5 @@
 """Every import path of a module yields one object."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

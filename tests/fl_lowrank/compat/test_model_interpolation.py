@@ -1,7 +1,5 @@
 """Runs resumed from release 0.5 keep using the slopes that clients reported."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.app import Array, ArrayRecord
 

@@ -1,7 +1,5 @@
 """Up to release 0.5, residuals are scaled by a client's typical example count."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

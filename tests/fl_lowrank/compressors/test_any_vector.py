@@ -1,7 +1,5 @@
 """Property-based tests of the error bounds of deterministic compressors."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Each argument of each compressor has an effect, in the documented direction."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable

@@ -5,8 +5,6 @@ expectation ``30 + log2 d + (log2 3 + 1 / (2 sqrt omega)) d`` at omega = 0.25. M
 count with all their bytes, and unpacked: packing adds up to 2%.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

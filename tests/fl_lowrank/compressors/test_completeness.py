@@ -1,7 +1,5 @@
 """Tests that every built-in compressor is registered, exported and documented."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

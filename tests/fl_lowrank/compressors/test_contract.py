@@ -1,7 +1,5 @@
 """Runs the contract checks on every compressor, on each available device."""
 
-from __future__ import annotations
-
 import functools
 import os
 import subprocess

@@ -4,8 +4,6 @@ The update is one local epoch of a small CNN on scikit-learn's digits. It has ty
 tensors: a kernel, a wide low-rank matrix, and a bias.
 """
 
-from __future__ import annotations
-
 import functools
 
 import pytest

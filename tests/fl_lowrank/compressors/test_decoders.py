@@ -1,7 +1,5 @@
 """Decoding the payload of any compressor."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the compressors on matrices that are hard to decompose."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, product
 from typing import Any

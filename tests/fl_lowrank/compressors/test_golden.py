@@ -1,7 +1,5 @@
 """Tests that recorded messages still decode, and that encoders still produce them."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Compressors of other packages: found by their entry points, or registered."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that compressors reject invalid settings, and say what they expected."""
 
-from __future__ import annotations
-
 from itertools import product
 from math import inf, nan
 

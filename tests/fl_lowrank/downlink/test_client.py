@@ -1,7 +1,5 @@
 """A client verifies an uncompressed model before it keeps that as its reference."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The next message starts from a reference that the client is sure to hold."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.downlink.client_record import (

@@ -1,7 +1,5 @@
 """Tests for the downlink message: round trips and header validation."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

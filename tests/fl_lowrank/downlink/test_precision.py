@@ -1,7 +1,5 @@
 """How precisely a client receives a model."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

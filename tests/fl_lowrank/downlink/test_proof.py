@@ -1,7 +1,5 @@
 """A new node continues from a client's reference only if it holds that reference."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.downlink.client import prove_reference

@@ -1,7 +1,5 @@
 """Tests that the server and all clients hold bit-identical reference models."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

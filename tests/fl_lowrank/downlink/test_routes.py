@@ -1,7 +1,5 @@
 """Which links a client is sent, and what the references cost the server."""
 
-from __future__ import annotations
-
 import random
 import shutil
 

@@ -1,7 +1,5 @@
 """Tests for the server's downlink: lossless arrays, and the sizes of deltas."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the error-feedback methods: state updates and convergence."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """Tests for error feedback with a residual stored in reduced precision."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A client reports a discarded residual until the server has acknowledged a reply."""
 
-from __future__ import annotations
-
 from tests.support.mod_requests import Client, reply_in
 
 UNKNOWN_UPDATE = 12345

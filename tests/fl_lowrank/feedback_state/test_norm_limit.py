@@ -1,7 +1,5 @@
 """Tests for rejecting updates far larger than both recent and concurrent ones."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the server's per-client state (``memory="per-node"``) and eviction."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

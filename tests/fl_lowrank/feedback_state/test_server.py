@@ -1,7 +1,5 @@
 """The server's feedback state across rounds, for clients that send single numbers."""
 
-from __future__ import annotations
-
 import pickle
 import time
 import weakref

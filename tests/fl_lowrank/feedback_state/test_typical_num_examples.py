@@ -1,7 +1,5 @@
 """A reply's number of examples, and the typical ones that weight aggregated state."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.errors import WireError

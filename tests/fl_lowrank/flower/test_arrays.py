@@ -1,7 +1,5 @@
 """Tests for zero-copy views of Flower arrays, including non-numeric ones."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Cut messages have small objects, and arrive bit for bit."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import sys

@@ -1,7 +1,5 @@
 """Tests for coalescing: messages round-trip exactly, and invalid ones are rejected."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """Which arrays of a reply count as the leading slices of the received arrays."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for socket byte estimates. `tests/deployment` compares with real sockets."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict

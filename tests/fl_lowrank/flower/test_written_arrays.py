@@ -1,7 +1,5 @@
 """Tests that arrays read and written in place have the same bytes as Flower's."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

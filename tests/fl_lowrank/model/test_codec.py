@@ -1,7 +1,5 @@
 """Tests for `ModelCodec`, which converts a model update to and from one byte string."""
 
-from __future__ import annotations
-
 import math
 import pickle
 from copy import copy, deepcopy

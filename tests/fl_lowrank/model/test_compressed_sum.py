@@ -1,7 +1,5 @@
 """Tests that summing compressed updates equals summing their decoded values."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Corrections restore zeros and single entries, in few bytes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

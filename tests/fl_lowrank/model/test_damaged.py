@@ -1,7 +1,5 @@
 """A corrupted update raises `WireError` or decodes to a valid update."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import suppress

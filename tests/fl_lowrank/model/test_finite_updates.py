@@ -1,7 +1,5 @@
 """Any finite update can be encoded, whatever quantization step the server sets."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

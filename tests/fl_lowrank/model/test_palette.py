@@ -1,7 +1,5 @@
 """The palette is lossless, and makes tensors with few distinct values small."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for distinguishing rounding to a client's dtype from training updates."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -1,7 +1,5 @@
 """Tests for detecting the ranges that clients clamp their weights to."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

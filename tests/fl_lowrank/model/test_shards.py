@@ -1,7 +1,5 @@
 """A model of many shards is encoded, decoded and summed one shard at a time."""
 
-from __future__ import annotations
-
 import copy
 import errno
 import io

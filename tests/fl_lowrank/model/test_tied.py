@@ -1,7 +1,5 @@
 """Tests that tied tensors are encoded once and decoded under all their names."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

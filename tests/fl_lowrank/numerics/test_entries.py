@@ -1,7 +1,5 @@
 """Tests for top-k selection from sampled candidates, compared with a full sort."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

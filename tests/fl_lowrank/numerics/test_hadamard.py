@@ -1,7 +1,5 @@
 """Tests for the randomized Hadamard rotation: orthogonality, inverse and moments."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

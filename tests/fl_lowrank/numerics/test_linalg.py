@@ -1,7 +1,5 @@
 """Tests for matrix factorizations, against exact results and on degenerate input."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

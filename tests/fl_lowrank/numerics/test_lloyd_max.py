@@ -1,7 +1,5 @@
 """Tests for the Lloyd-Max quantization levels of the normal distribution."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for accumulating payloads into a tensor."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Tests that results stay accurate if the user lowers PyTorch's matmul precision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Tests that untrusted spec strings cannot hang a client, exhaust RAM or crash it."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

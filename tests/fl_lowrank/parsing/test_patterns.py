@@ -1,7 +1,5 @@
 """Tests for reporting name patterns that match no array, before training starts."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.errors import SettingError

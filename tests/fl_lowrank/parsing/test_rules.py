@@ -1,7 +1,5 @@
 """Tests for parsing and printing spec strings of compressors and rules."""
 
-from __future__ import annotations
-
 from dataclasses import MISSING, fields
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the parser accepts common spellings of specs, and no ambiguous ones."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

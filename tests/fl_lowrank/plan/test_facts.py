@@ -1,7 +1,5 @@
 """Which arrays the patterns of the settings select."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.plan.facts import Patterns

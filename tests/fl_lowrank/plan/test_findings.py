@@ -1,7 +1,5 @@
 """Tests for findings: recomputed arrays, array identities and serialization."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for detecting, from their values, arrays that compression would harm."""
 
-from __future__ import annotations
-
 import cProfile
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests for `CompressedMean`, with messages passed directly between workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for theoretical bounds, against SciPy, closed forms and published values."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

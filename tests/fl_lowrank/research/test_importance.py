@@ -1,7 +1,5 @@
 """Tests for importance weights from mirror descent, against known optima."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for graph topologies: construction, spectra and validation."""
 
-from __future__ import annotations
-
 import sys
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """All blocks of a process share one temporary file, also across forks."""
 
-from __future__ import annotations
-
 import copy
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Tests that an app's default device applies only to the app's own code."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The advice on an extra never names the package alone, which is not on PyPI."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for atomic writes on file systems with limited features or permissions."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """MPS tensors are compressed on the CPU, to the same bytes as CPU tensors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

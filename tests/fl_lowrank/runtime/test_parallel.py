@@ -1,7 +1,5 @@
 """`map_in_threads` keeps the order, and leaves PyTorch's thread count as it is."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from threading import get_ident

@@ -1,7 +1,5 @@
 """Operations that differ between Windows and POSIX systems."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

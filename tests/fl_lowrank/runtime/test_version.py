@@ -1,7 +1,5 @@
 """The version comes from pyproject.toml, or from the metadata that is built from it."""
 
-from __future__ import annotations
-
 import tomllib
 from importlib import metadata
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for allocating one byte budget across the tensors of a model."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

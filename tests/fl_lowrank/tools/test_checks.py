@@ -1,7 +1,5 @@
 """Tests that each contract check detects a compressor that violates it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Tests for the reports on compressors and models, and for their command line."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import math

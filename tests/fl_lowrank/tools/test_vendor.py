@@ -1,7 +1,5 @@
 """Tests for vendoring, which copies fl-lowrank into an app."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 import tomllib

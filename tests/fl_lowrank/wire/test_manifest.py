@@ -1,7 +1,5 @@
 """Tests for the manifest of a reply: round trips, compatibility and validation."""
 
-from __future__ import annotations
-
 import json
 import random
 import zlib

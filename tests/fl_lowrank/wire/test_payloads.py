@@ -1,7 +1,5 @@
 """Tests for payload serialization: round trips, the pinned format and validation."""
 
-from __future__ import annotations
-
 import math
 import zlib
 

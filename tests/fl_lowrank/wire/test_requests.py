@@ -1,7 +1,5 @@
 """Tests for the serialization of requests and replies."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from dataclasses import fields, replace

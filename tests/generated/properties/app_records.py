@@ -4,8 +4,6 @@ A message that the library sends again holds what it held at first, although the
 changed its records in between.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.generated.properties.compare import require

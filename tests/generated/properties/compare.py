@@ -1,7 +1,5 @@
 """Comparisons to rounding, which all properties share."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.generated.app import App, ArraySpec

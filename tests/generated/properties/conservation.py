@@ -4,8 +4,6 @@ The state before a call is the state after the client's last call that arrived, 
 wrong commit or rollback breaks the balance too.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

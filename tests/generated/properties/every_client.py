@@ -1,7 +1,5 @@
 """Every client gets its model precisely: new, late, or with a personal model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import takewhile
 

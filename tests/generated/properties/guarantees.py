@@ -3,8 +3,6 @@
 The conditions come from the words of that page, and none from the library.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """What the protocol promises about each training call, given the calls before it."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ was copied. Its client key counts for nothing. A deployed server may also build 
 model that it has sent to this very node in vain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fl_lowrank.downlink.reference_model import ZERO_MODEL

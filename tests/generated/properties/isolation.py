@@ -5,8 +5,6 @@ result of each link, and subtracts links from the arrays that it is sent uncompr
 The models that it may see come from the app alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 

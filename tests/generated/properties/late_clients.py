@@ -1,7 +1,5 @@
 """A late client keeps up with the models, as docs/how-to/latency.md says."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

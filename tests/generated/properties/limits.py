@@ -3,8 +3,6 @@
 The sizes are those of the messages themselves, including the ones that are lost.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Lossless is plain: with lossless compressors, a run equals plain Flower's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.generated.app import NODE_CHANGES, App

@@ -1,7 +1,5 @@
 """Nothing left: files, threads and PyTorch's settings are as before the run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.generated.properties.compare import require

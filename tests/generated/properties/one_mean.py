@@ -4,8 +4,6 @@ The grid shuffles the replies of each round. The individual replies are those th
 strategy's metrics function receives in the same run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 

@@ -3,8 +3,6 @@
 A model to train also holds the step-ahead: a fraction of the client's residual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

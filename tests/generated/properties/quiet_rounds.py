@@ -3,8 +3,6 @@
 A round is quiet if all clients attend it, and nothing goes wrong.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

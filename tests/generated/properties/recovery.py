@@ -4,8 +4,6 @@ The run is compared with plain Flower's under the same troubles, and with a comp
 run without any.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

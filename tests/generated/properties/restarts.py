@@ -1,7 +1,5 @@
 """Restarts cost bytes, never rounds, as docs/reference/fault-tolerance.md says."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Without faults, the app's methods are called as with plain Flower."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

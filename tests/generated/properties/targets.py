@@ -4,8 +4,6 @@ The manual's exceptions, such as lossless arrays and large updates, do not arise
 ordinary weights. So these properties check only such apps, and exempt no array.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """True ledger: it agrees with an independent count at the transport."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

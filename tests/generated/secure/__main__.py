@@ -1,7 +1,5 @@
 """Checks generated secure federations, and lists each kind of failure."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Describes an app with secure aggregation, and draws such apps from a seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, fields, replace
 from typing import NamedTuple

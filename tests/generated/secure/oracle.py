@@ -5,8 +5,6 @@ weights, and the mean of the returned values for all else. Nothing here reads th
 library's plans or constants.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

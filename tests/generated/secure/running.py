@@ -1,7 +1,5 @@
 """Runs a secure app with Flower's SecAgg+, and records what the app itself can see."""
 
-from __future__ import annotations
-
 import logging
 import tempfile
 from contextlib import ExitStack

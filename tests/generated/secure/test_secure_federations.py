@@ -1,7 +1,5 @@
 """Every mean is right in seeded samples of secure federations."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The first model of a secure app, and what its clients return."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.generated.secure.app import Array, SecureApp

@@ -4,8 +4,6 @@ Each app trains on real data with a real optimizer, and uses the settings that
 docs/guide/limits.md advises.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -3,8 +3,6 @@
 As in test_apps.py, each app uses the settings that docs/guide/limits.md advises.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import numpy as np

@@ -4,8 +4,6 @@ The optima are known and well separated, so that no run depends on luck. As in
 test_apps.py, each app uses the settings that docs/guide/limits.md advises.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import numpy as np

@@ -4,8 +4,6 @@ Clients correct their local steps with control variates, which they receive with
 model. FedAvg would converge to another point, since the clients' curvatures differ.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cache

@@ -1,7 +1,5 @@
 """Small apps that rely on docs/reference/guarantees.md, beyond the generated ones."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -4,8 +4,6 @@
 and with one kind of fault at a time. Here the faults affect real messages together.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Apps that work with plain Flower train as well with the default compression."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Messages outside of training and evaluation count in the ledger."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Message, RecordDict

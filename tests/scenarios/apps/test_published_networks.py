@@ -4,8 +4,6 @@ No array takes another's name, no personal array arrives, nothing warns, and the
 gets the mean of the clients' updates.
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Compression is transparent: an app behaves as it does with plain Flower."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The records of an app stay as they were, and so does a message that is sent again."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict

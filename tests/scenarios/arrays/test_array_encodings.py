@@ -1,7 +1,5 @@
 """Moments, the downlink and checkpoints work with a custom ``start`` and on a grid."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Unusual arrays give correct results on both APIs, and their plans are reported."""
 
-from __future__ import annotations
-
 import logging
 import re
 from functools import partial

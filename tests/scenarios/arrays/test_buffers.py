@@ -1,7 +1,5 @@
 """Buffers are sent exactly, and each array keeps its name, order, shape and dtype."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Message

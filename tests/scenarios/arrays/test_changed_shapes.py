@@ -1,7 +1,5 @@
 """An aggregated feedback state holds each array in one shape."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Message, RecordDict

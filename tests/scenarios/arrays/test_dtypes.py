@@ -1,7 +1,5 @@
 """Arrays of any dtype and magnitude give plain Flower's results on all front ends."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import flwr.server.strategy as legacy_strategies

@@ -1,7 +1,5 @@
 """Weights that no client trains stay unchanged bit for bit, and cost no bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Unusual models and situations in which compression could silently go wrong."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs with a model of many shards, whose state is on disk."""
 
-from __future__ import annotations
-
 import errno
 import multiprocessing
 import sys

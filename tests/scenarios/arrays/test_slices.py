@@ -1,7 +1,5 @@
 """Replies of other shapes than the model leave both directions compressed."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Tied weights have several names in a model's state dict, and are sent once."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

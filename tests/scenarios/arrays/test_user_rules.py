@@ -1,7 +1,5 @@
 """A user's rules and patterns take precedence over what is inferred from an array."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord

@@ -4,8 +4,6 @@ These are late and repeated requests, damaged messages, faults during evaluation
 restarts from an older checkpoint. Each must act like a simpler fault that they do draw.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from dataclasses import replace

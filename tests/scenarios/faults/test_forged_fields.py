@@ -4,8 +4,6 @@ Hypothesis replaces fields of one client's messages. The run must go on with the
 clients, and every array that a strategy sees must be finite.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A full disk can lose a checkpoint or feedback state, but never ends the run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """User errors get one clear message each, and a faulty client does not stop the run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from itertools import cycle

@@ -1,7 +1,5 @@
 """Between sampling and sending: when message lifetimes start, and nodes that leave."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """A model that would expose personal arrays, or that a site refuses, is not sent."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

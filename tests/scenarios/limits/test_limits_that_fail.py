@@ -1,7 +1,5 @@
 """A client whose limits are invalid, or cannot be kept, costs no further bytes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

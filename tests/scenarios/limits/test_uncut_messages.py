@@ -1,7 +1,5 @@
 """Optimizer moments and decentralized runs fit a node's limits, or leave it out."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A device's messages stay within its byte limits, and training goes on."""
 
-from __future__ import annotations
-
 import logging
 
 import numpy as np

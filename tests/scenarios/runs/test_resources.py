@@ -1,7 +1,5 @@
 """Strategies can be copied, and their runs leave no files behind."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import os

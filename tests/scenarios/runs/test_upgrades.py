@@ -1,7 +1,5 @@
 """Runs resume after a change of the wire format."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

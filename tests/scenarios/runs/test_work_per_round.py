@@ -1,7 +1,5 @@
 """A usual round does each expensive step once. The counts hold on any machine."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 

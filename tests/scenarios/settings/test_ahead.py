@@ -4,8 +4,6 @@ Clients that move far towards their own optimum in each round recompute the corr
 that their residual already holds. Adding the full residual on top would overshoot.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -6,8 +6,6 @@ difference, since it divides small updates by a small number. The last test isol
 this effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

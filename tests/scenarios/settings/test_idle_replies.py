@@ -1,7 +1,5 @@
 """A reply without examples changes neither a client's residual nor other clients."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg

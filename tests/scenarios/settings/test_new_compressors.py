@@ -1,7 +1,5 @@
 """Tests of training with ``dct_topk`` and ``nf4`` on either link."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """``uplink=None`` equals the plain strategy bit for bit, and only counts the bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

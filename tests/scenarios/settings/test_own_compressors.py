@@ -1,7 +1,5 @@
 """Custom compressors can be passed to strategies as instances."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar

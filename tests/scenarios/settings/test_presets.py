@@ -1,7 +1,5 @@
 """`preset="compact"` sends fewer bytes on every front end, within its error target."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

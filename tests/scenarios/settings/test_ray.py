@@ -1,7 +1,5 @@
 """``identity()`` matches the plain strategy on Ray, with the oldest Flower allowed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

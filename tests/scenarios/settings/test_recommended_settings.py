@@ -3,8 +3,6 @@
 Each case has a mistake, the expected message, and the settings that it recommends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 The clients are those of `federation`: heterogeneous quadratics with a few local steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

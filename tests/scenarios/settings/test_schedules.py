@@ -1,7 +1,5 @@
 """The server resolves schedules, and sends clients the current round's settings."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

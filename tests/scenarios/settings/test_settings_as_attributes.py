@@ -1,7 +1,5 @@
 """Settings assigned as attributes of `Compressed`, their defaults, and name clashes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg, FedAvgM

@@ -4,8 +4,6 @@ The tests look at the objects that really leave: those that reach Flower's Grid,
 those that the ClientApp returns.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """No array's decoded update is longer than the client's own, so that clipping holds."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.clientapp.mod import fixedclipping_mod

@@ -1,7 +1,5 @@
 """The command for decentralized training: arguments, files, tables and figures."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

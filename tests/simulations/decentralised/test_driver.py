@@ -1,7 +1,5 @@
 """The local driver of decentralized training: equivalences, the mean and the bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any

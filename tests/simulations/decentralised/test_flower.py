@@ -1,7 +1,5 @@
 """Decentralized training through Flower gives the results of the local driver."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """EF21 without Flower, under lost messages, client crashes and lost state."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from functools import cache

@@ -1,7 +1,5 @@
 """The measured figures for the papers' claims are stored, and shown in the manual."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``--ray-address``: a head and a worker node with separate temporary folders."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """``python -m simulations``, as far as it runs without Flower's runtime."""
 
-from __future__ import annotations
-
 import re
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each run has a process of its own, on the GPU of a free slot."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 

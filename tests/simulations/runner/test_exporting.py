@@ -1,7 +1,5 @@
 """``fl-lowrank simulate --write-app``."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

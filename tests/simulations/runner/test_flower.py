@@ -1,7 +1,5 @@
 """``python -m simulations`` through ``flwr run`` and Ray, and plain ``flwr run``."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

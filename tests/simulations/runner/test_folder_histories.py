@@ -1,7 +1,5 @@
 """The four rules of a result folder hold after any sequence of commands and edits."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A result folder loses and mixes no results, has one writer per run, and resumes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The device is chosen on purpose, clients are spread over the GPUs, and both show."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The runner keeps Ray on this machine, without changing the user's home folder."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """The commands work in a notebook, in a SLURM job, and without ensurepip."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

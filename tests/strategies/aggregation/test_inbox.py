@@ -3,8 +3,6 @@
 The tests modify the reply of `CompressionMod`, as a client that runs other code could.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """The new model is the weighted mean of the replies, however each array is sent."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg, FedAvgM

@@ -1,7 +1,5 @@
 """Updates are correct with varying example counts, per-client models, and deltas."""
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict
 

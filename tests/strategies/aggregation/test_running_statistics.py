@@ -1,7 +1,5 @@
 """Running statistics bypass a server optimizer, but not an app's own aggregation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, FedMedian

@@ -1,7 +1,5 @@
 """The downlink's error stays out of the model, even if training undoes it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Checkpoints of `Compressed`: a resumed run equals an uninterrupted one."""
 
-from __future__ import annotations
-
 import random
 import sys
 import zlib

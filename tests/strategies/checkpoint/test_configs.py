@@ -1,7 +1,5 @@
 """A strategy's changes to its configs last across a resume."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

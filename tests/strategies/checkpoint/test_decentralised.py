@@ -1,7 +1,5 @@
 """Decentralized runs resume from a checkpoint, with the nodes' own models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A resume restores Flower's own types, and names the state that it cannot restore."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """A checkpoint holds the attributes of the strategies that a strategy holds."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import flwr.server.strategy as legacy

@@ -1,7 +1,5 @@
 """A checkpoint keeps what the server has learned from the clients' updates."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.serverapp.strategy import FedAvg
 

@@ -1,7 +1,5 @@
 """After a resume, each client continues from the reference that it holds."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

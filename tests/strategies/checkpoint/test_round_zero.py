@@ -1,7 +1,5 @@
 """A checkpoint without a finished round does not replace the new initial model."""
 
-from __future__ import annotations
-
 import logging
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A checkpoint names its schema, and a run keeps what an earlier default has stored."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.clientapp.mod import fixedclipping_mod
 from flwr.serverapp.strategy import DifferentialPrivacyClientSideFixedClipping, FedAvg

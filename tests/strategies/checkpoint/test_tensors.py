@@ -1,7 +1,5 @@
 """Checkpoints restore a strategy's tensors, modules and optimizers with their types."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

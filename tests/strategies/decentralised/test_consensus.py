@@ -1,7 +1,5 @@
 """`Consensus` and `Gossip` on the loopback grid: equations, faults and restarts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

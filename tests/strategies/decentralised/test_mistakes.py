@@ -1,7 +1,5 @@
 """Faulty nodes and invalid settings in decentralized training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

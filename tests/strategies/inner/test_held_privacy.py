@@ -1,7 +1,5 @@
 """A DP wrapper that the app's wrapper holds counts as one in ``strategy``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from unittest.mock import Mock

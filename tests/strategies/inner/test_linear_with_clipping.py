@@ -1,7 +1,5 @@
 """``linear=True`` does not weaken the noise of Flower's client-side clipping."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.clientapp.mod import adaptiveclipping_mod, fixedclipping_mod

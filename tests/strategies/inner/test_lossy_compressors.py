@@ -4,8 +4,6 @@ The reference is plain Flower, whose clients compress and decode their own updat
 send the result as an uncompressed model.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import cycle

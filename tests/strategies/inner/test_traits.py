@@ -1,7 +1,5 @@
 """Which of Flower's strategies support which error-feedback methods and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The compressed downlink on a network without faults."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Message, RecordDict

@@ -1,7 +1,5 @@
 """The size of the compressed downlink, and its accounting in the ledger."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg

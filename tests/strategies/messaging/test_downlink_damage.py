@@ -1,7 +1,5 @@
 """Downlink messages that are corrupted in transit."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, Message

@@ -1,7 +1,5 @@
 """The compressed downlink under network faults and client failures."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The compressed downlink across server restarts."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compression of the initial model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord

@@ -1,7 +1,5 @@
 """Convergence of apps that recompute their arrays from a compressed global model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Loops that use ``push_messages`` and ``pull_messages``, with requests in flight."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients that already have the initial model do not download it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A deployed client catches up after a timeout; see docs/how-to/latency.md."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import replace

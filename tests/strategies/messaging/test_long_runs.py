@@ -1,7 +1,5 @@
 """A long run stays as cheap as a short one."""
 
-from __future__ import annotations
-
 from time import time
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Clients cache the model that they evaluate, and do not download it twice."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """What a client is sent depends on other clients only through the published models."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from itertools import count

@@ -1,7 +1,5 @@
 """The compressed downlink with strategies that send more than the latest model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Only the holder of a reference is sent a delta from it."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from types import SimpleNamespace

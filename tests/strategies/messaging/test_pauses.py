@@ -1,7 +1,5 @@
 """Once compression has worked, a fallback is a pause that doubles with failed tries."""
 
-from __future__ import annotations
-
 import logging
 from itertools import count
 

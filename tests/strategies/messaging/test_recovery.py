@@ -1,7 +1,5 @@
 """If clients fail on a compressed model, the server sends it exactly or rolls back."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Iterable
 from pathlib import Path

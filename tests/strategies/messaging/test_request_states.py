@@ -1,7 +1,5 @@
 """The rules by which `InFlight` awaits, sets aside and drops requests."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from dataclasses import replace

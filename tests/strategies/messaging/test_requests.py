@@ -1,7 +1,5 @@
 """Each client's request follows its own message, and not the round's first."""
 
-from __future__ import annotations
-
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.strategies import CompressedGrid

@@ -1,7 +1,5 @@
 """Restarts cost bytes, never rounds: the three statements on fault tolerance."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

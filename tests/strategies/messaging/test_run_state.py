@@ -1,7 +1,5 @@
 """What the server's run state retains, and what it exposes to subclasses."""
 
-from __future__ import annotations
-
 import gc
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A model in several records leaves the server as one compressed record."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp

@@ -1,7 +1,5 @@
 """Fixtures of the tests on Flower's deployment grid."""
 
-from __future__ import annotations
-
 import pytest
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE

@@ -1,7 +1,5 @@
 """Deployed runs coalesce their messages, and otherwise behave like simulations."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Without a seed, Python's ``random`` decides which clients train, as in Flower."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from itertools import count

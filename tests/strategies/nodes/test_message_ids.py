@@ -1,7 +1,5 @@
 """All front ends run over a hand-written grid that assigns no message IDs."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import numpy as np

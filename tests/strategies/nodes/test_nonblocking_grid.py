@@ -1,7 +1,5 @@
 """A slow upload does not delay other replies on Flower's deployment grid."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any

@@ -3,8 +3,6 @@
 This pipelining saves one round trip per round, and does not change the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A reply that arrives within the timeout is kept, whatever the server is doing."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """Registration, which maps node IDs to stable client keys."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import pytest

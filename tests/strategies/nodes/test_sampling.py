@@ -1,7 +1,5 @@
 """Client sampling is reproducible from the seed, and its waits are bounded."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Flower's grid retries while the SuperLink's database is locked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from threading import Thread

@@ -1,7 +1,5 @@
 """In a large simulation, a few representative nodes register on behalf of all."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Waiting for replies on Flower's deployment grid while nodes disconnect."""
 
-from __future__ import annotations
-
 import copy
 import math
 import threading

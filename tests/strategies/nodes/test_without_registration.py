@@ -1,7 +1,5 @@
 """``registration=False``: deployed clients train without registering first."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg

@@ -1,7 +1,5 @@
 """When the downlink is compressed by default, and with which settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No setting removes a protection in silence, and nothing loosens ``"precise"``."""
 
-from __future__ import annotations
-
 from itertools import count, product
 
 import pytest

@@ -1,7 +1,5 @@
 """Each client finds the ``waterfill`` step that meets its targets."""
 
-from __future__ import annotations
-
 import functools
 import random
 from collections.abc import Sequence

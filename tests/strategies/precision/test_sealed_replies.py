@@ -1,7 +1,5 @@
 """The downlink is more precise for a client whose last reply held no update."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """For a small model in float64, ``auto`` is lossless."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from itertools import count, cycle

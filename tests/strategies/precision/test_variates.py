@@ -1,7 +1,5 @@
 """Control variates make both links more precise."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg

@@ -1,7 +1,5 @@
 """Every front end ends its log with one summary, and with advice that is true."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import re

@@ -1,7 +1,5 @@
 """The warning about clipped updates names only the settings that can lengthen them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

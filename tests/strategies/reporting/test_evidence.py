@@ -1,7 +1,5 @@
 """The log blames a low ratio on a cause only if that cause accounts for the bytes."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import pickle

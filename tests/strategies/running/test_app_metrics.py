@@ -1,7 +1,5 @@
 """The app's metrics keep their values, also under a key that fl-lowrank reports."""
 
-from __future__ import annotations
-
 import logging
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """A strategy's own ``start`` ignores no setting and no replaced method in silence."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The log begins as that of plain Flower, and names a preset instead of its specs."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg

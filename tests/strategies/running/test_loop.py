@@ -1,7 +1,5 @@
 """The round loop matches Flower's, can stop early, and saves its progress."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

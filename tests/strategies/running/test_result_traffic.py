@@ -1,7 +1,5 @@
 """The `Result` has the ledger's metrics of each finished round, with its evaluation."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.serverapp.strategy import FedAvg
 

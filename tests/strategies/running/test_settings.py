@@ -1,7 +1,5 @@
 """Settings given as strings are parsed, validated, and sent in canonical form."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

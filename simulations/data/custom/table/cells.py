@@ -1,7 +1,5 @@
 """Decode a file, split its rows into cells, and compare or quote these."""
 
-from __future__ import annotations
-
 import csv
 import math
 import unicodedata

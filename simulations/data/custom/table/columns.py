@@ -1,7 +1,5 @@
 """Read the samples of a file, and sort their cells by column."""
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence

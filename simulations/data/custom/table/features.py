@@ -1,7 +1,5 @@
 """Turn each column into features: one standardized number, or one per category."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

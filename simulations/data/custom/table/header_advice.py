@@ -3,8 +3,6 @@
 The guess only chooses messages. The user's name for the labels decides on the header.
 """
 
-from __future__ import annotations
-
 import shlex
 from itertools import islice
 

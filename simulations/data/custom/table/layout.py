@@ -1,7 +1,5 @@
 """Find a file's separator, and its first row below the titles."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -6,8 +6,6 @@ or holds ``?``, a dash, ``NA``, ``N/A``, ``NaN``, ``null``, ``None``, an infinit
 one of Excel's errors.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from array import array

@@ -1,7 +1,5 @@
 """Build the training set and the test set of a table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

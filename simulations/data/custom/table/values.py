@@ -1,7 +1,5 @@
 """Number the distinct values of a column of labels or categories."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal

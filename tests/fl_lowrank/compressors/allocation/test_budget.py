@@ -1,7 +1,5 @@
 """Tests that `Budget` never exceeds its byte limit, and uses most of it."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Tests of `Waterfill`: size and error targets, with one step for all tensors."""
 
-from __future__ import annotations
-
 import math
 import re
 

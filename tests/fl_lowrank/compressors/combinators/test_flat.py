@@ -1,7 +1,5 @@
 """Tests of `Flat`, which compresses several tensors as one vector."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

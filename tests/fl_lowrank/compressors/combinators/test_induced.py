@@ -1,7 +1,5 @@
 """Tests that `Induced` is unbiased for any biased part, with the declared variance."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that `Root` keeps positive values positive under lossy compression."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Tests of `Rotated`: guarantees, state, and the effect of the rotation on outliers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Tests of chains (``>>``), `Shrunk`, `BySize`, `Identity` and `F16`."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

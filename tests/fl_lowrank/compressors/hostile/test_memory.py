@@ -1,7 +1,5 @@
 """Tests that untrusted messages and spec strings cannot exhaust RAM or CPU time."""
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The checksum detects only accidental corruption, because an attacker can recompu
 Most mutations here therefore have a valid checksum. All seeds are fixed.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that forged layouts of `Tucker` and `TensorTrain` are rejected."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

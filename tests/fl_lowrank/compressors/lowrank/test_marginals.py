@@ -1,7 +1,5 @@
 """Tests of `Marginals`, which sends one value per row and column of a tensor."""
 
-from __future__ import annotations
-
 import torch
 
 import fl_lowrank as fll

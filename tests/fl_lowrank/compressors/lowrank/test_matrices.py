@@ -1,7 +1,5 @@
 """Tests of `Svd`, `Rsvd` and `PowerSgd`: optimality, tight bounds, bad warm starts."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

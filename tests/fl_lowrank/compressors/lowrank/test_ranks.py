@@ -1,7 +1,5 @@
 """Tests of rank selection by energy or by budget, and of quantized factors."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Tests of `Tucker` and `TensorTrain`: error bounds, exactness and tensor views."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `LowRankUnbiased` and `Atomo`: exact variances, and their sampling."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

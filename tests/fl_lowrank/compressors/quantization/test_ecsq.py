@@ -1,7 +1,5 @@
 """Tests that `Ecsq` meets its error target at the rate that theory predicts."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `Eden` and `EdenContractive`: errors by rate, invariants and bounds."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

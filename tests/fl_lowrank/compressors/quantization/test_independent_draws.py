@@ -1,7 +1,5 @@
 """Large tensors are rounded in chunks, each of which needs its own random numbers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

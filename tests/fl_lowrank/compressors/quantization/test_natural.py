@@ -1,7 +1,5 @@
 """Tests of `Natural` and `NaturalStochastic`: every binade, and tight bounds."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `NaturalDithering`: levels, rounding probabilities and a tight variance."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `Nf4` against its definition and ``bitsandbytes``, and on invalid input."""
 
-from __future__ import annotations
-
 import warnings
 from dataclasses import replace
 

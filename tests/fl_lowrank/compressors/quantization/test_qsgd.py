@@ -1,7 +1,5 @@
 """Tests of `Qsgd` and `TernGrad`: tight variances, and equivalent compressors."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `Sign`: one bit per entry, its exact error, and a non-increasing norm."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Tests of both sparse dithering compressors: their bounds hold, and are tight."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

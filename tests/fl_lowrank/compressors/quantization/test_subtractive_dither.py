@@ -1,7 +1,5 @@
 """Tests that `Dither` and `DitherUnbiased` have a uniform error for any input."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

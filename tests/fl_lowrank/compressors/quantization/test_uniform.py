@@ -1,7 +1,5 @@
 """Tests of both uniform quantizers: tight bounds, including the rounding of scales."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `Sketch`: exact sums without decoding, and sums beyond the capacity."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

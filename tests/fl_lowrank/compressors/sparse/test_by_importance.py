@@ -1,7 +1,5 @@
 """Tests of the sparsifiers with importance weights: definitions and bounds."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of `DctTopK` against SciPy's DCT, and of its decoder on invalid input."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests of `Threshold`: the kept entries, and the bound on the dropped ones."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

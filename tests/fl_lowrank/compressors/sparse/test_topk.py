@@ -1,7 +1,5 @@
 """Tests of `TopK` and `RandK`: tight bounds, ties and zeros."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

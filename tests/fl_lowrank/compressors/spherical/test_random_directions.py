@@ -1,7 +1,5 @@
 """Tests of indexed random directions and logarithmic scales: portable and unbiased."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of spherical compression: error bounds, bit counts, search and fallback."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

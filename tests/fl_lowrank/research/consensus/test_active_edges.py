@@ -1,7 +1,5 @@
 """Tests for selecting the edges that mix in a step, and for the rate of consensus."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

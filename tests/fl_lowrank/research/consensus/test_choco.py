@@ -1,7 +1,5 @@
 """Tests for CHOCO gossip: mean preservation, convergence and tuning of gamma."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

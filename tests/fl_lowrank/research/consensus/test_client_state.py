@@ -1,7 +1,5 @@
 """Tests for the relay with its clients, under message loss and state loss."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

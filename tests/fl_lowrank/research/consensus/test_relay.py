@@ -1,7 +1,5 @@
 """Tests for relay messages, model rows, client state and reply validation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the rounding residual keeps corrections from shifting the mean."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the DDP communication hook, in two real processes."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

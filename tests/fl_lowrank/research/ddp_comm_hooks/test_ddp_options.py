@@ -1,7 +1,5 @@
 """Tests for the hook with unused parameters, static graphs and copied models."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import io

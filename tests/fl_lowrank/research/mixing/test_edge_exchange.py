@@ -1,7 +1,5 @@
 """Tests that exchanges along edges conserve the sum over all vertices."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for mixing weights: convergence rates and preservation of the mean."""
 
-from __future__ import annotations
-
 import math
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for each fault that `LoopbackGrid` injects, as server and client see it."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

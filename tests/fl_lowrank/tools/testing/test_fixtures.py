@@ -1,7 +1,5 @@
 """Tests for the `federation` fixture, and for the examples in docs/guide/testing.md."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

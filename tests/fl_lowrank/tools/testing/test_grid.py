@@ -1,7 +1,5 @@
 """Tests for `LoopbackGrid` without faults, with real strategies and client apps."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

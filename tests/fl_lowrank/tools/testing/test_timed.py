@@ -1,7 +1,5 @@
 """Tests for `TimedGrid`, where training and transfers take simulated time."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Message, RecordDict

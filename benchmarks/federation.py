@@ -20,9 +20,9 @@ from simulations.data.partition import Indices
 
 BATCH_SIZE, DIRICHLET_ALPHA = 32, 0.5
 
-Optimizer = Callable[[list[nn.Parameter], int], torch.optim.Optimizer]
+type Optimizer = Callable[[list[nn.Parameter], int], torch.optim.Optimizer]
 #: The settings of `Compressed`; None for plain Flower.
-Settings = Mapping[str, Any] | None
+type Settings = Mapping[str, Any] | None
 
 
 def build_mlp(*widths: int) -> nn.Sequential:

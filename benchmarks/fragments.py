@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
@@ -22,7 +21,6 @@ from .manual.results import SEEDS, format_table
 from .tasks import fleet_tasks
 from .tasks.methods import State, run_on_grid
 
-_Value = TypeVar("_Value")
 #: The name prefixes of each fragment's arrays.
 _FRAGMENTS = ("0.", "1.1."), ("1.3.",), ("1.5.",)
 _TASK = replace(
@@ -30,7 +28,9 @@ _TASK = replace(
 )
 
 
-def _select_fragment(model: Mapping[str, _Value], round_: int) -> dict[str, _Value]:
+def _select_fragment[Value](
+    model: Mapping[str, Value], round_: int
+) -> dict[str, Value]:
     """Return the arrays that a round averages."""
     prefixes = _FRAGMENTS[round_ % len(_FRAGMENTS)]
     return {name: x for name, x in model.items() if name.startswith(prefixes)}

@@ -9,7 +9,7 @@ import argparse
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
@@ -28,9 +28,9 @@ _NUM_SAMPLED, _NUM_ROUNDS = 3, 8
 _NUM_RARE_CLIENTS = 100
 _NUM_INPUTS, _NUM_EXAMPLES, _BATCH_SIZE = 256, 512, 64
 
-_Model: TypeAlias = dict[str, torch.Tensor]
+type _Model = dict[str, torch.Tensor]
 #: The arguments of `Compressed`; None for plain Flower.
-_Settings: TypeAlias = Mapping[str, Any] | None
+type _Settings = Mapping[str, Any] | None
 
 PERSONAL = {"personal": ["backbone.*"]}
 EXACT = {"exact": ["backbone.*"]}

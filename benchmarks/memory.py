@@ -45,7 +45,7 @@ TARGETS = {"in the Context": 1.05, "in a durable file": 1.15}
 MAX_GIBIBYTES = 12.0
 _PLAIN = "without the mod"
 
-Seconds = tuple[float, float]  # of the client, and of the round
+type Seconds = tuple[float, float]  # of the client, and of the round
 
 
 def fed_avg() -> FedAvg:

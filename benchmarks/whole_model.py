@@ -26,7 +26,7 @@ from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field
 from logging import ERROR
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import psutil
@@ -58,8 +58,6 @@ MODES = ("plain", "compressed")
 STRATEGIES = {"fedavg": FedAvg, "fedmedian": FedMedian}
 _SAMPLED = 100  # the error is measured on one in this many parameters
 
-_T = TypeVar("_T")
-
 
 @dataclass(frozen=True)
 class Setup:
@@ -89,7 +87,7 @@ class Round:
     moved: Entries = field(default_factory=lambda: np.empty(0))
 
 
-def _in_new_process(function: Callable[..., _T], *arguments: object) -> _T:
+def _in_new_process[T](function: Callable[..., T], *arguments: object) -> T:
     """Call a function in a process that has only imported the library."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(

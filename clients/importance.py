@@ -8,7 +8,6 @@ lost, the weights are lost too.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
-from typing import TypeAlias
 
 import torch
 from flwr.app import Context, Message
@@ -28,7 +27,7 @@ from .storage.default import hide_own_records
 
 #: The user's function: takes parameters, request and context; returns gradients by
 #: name.
-GradientFn: TypeAlias = Callable[
+type GradientFn = Callable[
     [dict[str, Tensor], Message, Context], Mapping[str, Tensor | None]
 ]
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import torch
 from flwr.app import Context, Message
@@ -18,14 +18,15 @@ from fl_lowrank.numerics.entries import view_as_real
 from .importance import GradientFn
 from .model_tensors import match_tensors, parse_names
 
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 #: Takes the model, the request and the context; returns a loss, or yields several.
-LossFn: TypeAlias = Callable[[ModuleT, Message, Context], Tensor | Iterable[Tensor]]
+type LossFn[ModuleT: nn.Module] = Callable[
+    [ModuleT, Message, Context], Tensor | Iterable[Tensor]
+]
 #: A module, the name of one of its parameters or buffers, and that tensor.
-_Attribute: TypeAlias = tuple[nn.Module, str, Tensor]
+type _Attribute = tuple[nn.Module, str, Tensor]
 
 
-def build_gradient_fn(
+def build_gradient_fn[ModuleT: nn.Module](
     model: ModuleT, loss_fn: LossFn[ModuleT], *, names: Iterable[str] | None = None
 ) -> GradientFn:
     """Return the ``gradient`` argument of `CompressionMod` or `CompressedClient`.
@@ -92,7 +93,7 @@ def build_gradient_fn(
     return partial(_compute_gradients, model, loss_fn, names=listed)
 
 
-def _compute_gradients(
+def _compute_gradients[ModuleT: nn.Module](
     model: ModuleT,
     loss_fn: LossFn[ModuleT],
     arrays: Mapping[str, Tensor],

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from io import BytesIO
-from typing import Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from flwr.app import Array, ArrayRecord
@@ -30,11 +30,11 @@ class KerasModel(Protocol):
 
 
 #: The forms in which apps have a model.
-AnyModel: TypeAlias = (
+type AnyModel = (
     ArrayRecord | Mapping[str, Any] | Sequence[Any] | TorchModule | KerasModel
 )
 #: A model, or a function that returns one; it may take the Context.
-InitialSetting: TypeAlias = AnyModel | Callable[..., AnyModel]
+type InitialSetting = AnyModel | Callable[..., AnyModel]
 
 
 def check_gradient(gradient: object) -> None:

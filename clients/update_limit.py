@@ -7,7 +7,7 @@ update is encoded again with `Budget`, and the residual keeps what is left out.
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import torch
 
@@ -21,7 +21,7 @@ from fl_lowrank.wire.requests import Reply, Request
 from .limits import Limits
 
 #: A reply, and the state that the client has after it.
-Attempt: TypeAlias = tuple[Reply, ClientState]
+type Attempt = tuple[Reply, ClientState]
 
 #: Key in `ClientState.state`, if the limit has cut the last update: the bytes that the
 #: reply has needed beside its budget.

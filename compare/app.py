@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import resolve_name
-from typing import Any, TypeVar
+from typing import Any
 
 import cloudpickle
 from flwr.clientapp import ClientApp
@@ -17,8 +17,6 @@ from flwr.serverapp import ServerApp
 from .configs import flatten, read_federation_size
 from .record import AppError
 from .workspace import Relocation, is_absolute_path
-
-_Component = TypeVar("_Component")
 
 DEFAULT_CLIENTS = 10
 _COUNT_KEY = re.compile(r"(.*\.)?num[-_](clients|partitions|supernodes)")
@@ -38,7 +36,9 @@ class App:
     node_configs: list[dict[str, Any]] | None = None
     has_client_app: bool = True
 
-    def load(self, kind: type[_Component], relocation: Relocation) -> _Component:
+    def load[Component](
+        self, kind: type[Component], relocation: Relocation
+    ) -> Component:
         """Import or unpickle the ServerApp or the ClientApp."""
         source = self.components[0 if kind is ServerApp else 1]
         if isinstance(source, bytes):

@@ -5,7 +5,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import TypeAlias
 
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
@@ -17,7 +16,7 @@ from .recorder import Recorder
 from .seeds import restore_entropy, seed_temporarily
 
 #: Answers the message of a call, in this process or in another one.
-Clients: TypeAlias = Callable[[Call, Message, Context], Message]
+type Clients = Callable[[Call, Message, Context], Message]
 
 
 class PairedClients:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from statistics import stdev
-from typing import TypeAlias
 
 from fl_lowrank.strategies.reporting.formatting import NOTABLE_NETWORK_SHARE
 
@@ -14,7 +13,7 @@ from .direction import measure_harm
 from .record import SOURCES, RunRecord
 
 #: A plain run, and a compressed one with the same seed.
-Pair: TypeAlias = tuple[RunRecord, RunRecord]
+type Pair = tuple[RunRecord, RunRecord]
 
 
 @dataclass(frozen=True)

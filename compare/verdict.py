@@ -20,7 +20,7 @@ from .phrases import (
 )
 from .record import PLAIN
 
-_Kind = Literal["worse", "no visible loss", "undecided", "failed"]
+type _Kind = Literal["worse", "no visible loss", "undecided", "failed"]
 
 _ONE_RUN = "This is one run; more seeds (--seeds 3) measure the noise."
 _NO_PROGRESS = (

@@ -8,20 +8,20 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from threading import RLock
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 from .errors import SettingError
-
-ModelT = TypeVar("ModelT")
 
 #: Clients in threads would disturb each other's seeded initialization.
 LOADING = RLock()
 _numpy: Any = np  # apps use its legacy generator
 
 
-def build_initial_model(constructor: Callable[[], ModelT], seed: int = 0) -> ModelT:
+def build_initial_model[ModelT](
+    constructor: Callable[[], ModelT], seed: int = 0
+) -> ModelT:
     """Call a model's constructor on the CPU under a fixed seed, and return the model.
 
     If the server and the clients all build their initial model this way, clients need

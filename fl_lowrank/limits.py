@@ -7,13 +7,10 @@ import math
 import re
 from collections.abc import Callable
 from enum import StrEnum
-from typing import TypeVar
 
 from .errors import InputError, SettingError
 from .parsing import numbers
 from .wire.refusals import LEGACY_PREFIX
-
-_Result = TypeVar("_Result")
 
 #: Keys of the node config, and of a registration.
 UPLOAD_KEY = "fl-lowrank-upload-limit"
@@ -92,12 +89,12 @@ def describe_excess(direction: str, limit: int, size: int, cause: str) -> str:
     )
 
 
-def fit_budget(
-    encode: Callable[[int], tuple[int, _Result]],
+def fit_budget[Result](
+    encode: Callable[[int], tuple[int, Result]],
     room: int,
     budget: int,
     floor: int = MIN_BUDGET,
-) -> tuple[int, _Result]:
+) -> tuple[int, Result]:
     """Adjust the budget of an encoder until its whole message fits.
 
     Parameters

@@ -3,13 +3,13 @@
 import math
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-Entries: TypeAlias = NDArray[np.float64]
-Arrays: TypeAlias = Mapping[str, NDArray[Any]]
+type Entries = NDArray[np.float64]
+type Arrays = Mapping[str, NDArray[Any]]
 
 GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # its multiples are equidistributed modulo 1
 

@@ -2,11 +2,9 @@
 
 import re
 from collections.abc import Collection, Mapping
-from typing import TypeVar
 
 from fl_lowrank.parsing import names
 
-Value = TypeVar("Value")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -33,6 +31,6 @@ def match_name(table: Collection[str], name: str, what: str) -> str:
     return found
 
 
-def choose(table: Mapping[str, Value], name: str, what: str) -> Value:
+def choose[Value](table: Mapping[str, Value], name: str, what: str) -> Value:
     """Return the value of the table entry that matches a name, in any spelling."""
     return table[match_name(table, name, what)]

@@ -10,14 +10,14 @@ import sysconfig
 import tomllib
 import venv
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from packaging.requirements import Requirement
 from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parents[1]
 
-Which: TypeAlias = Literal["oldest", "newest"]
+type Which = Literal["oldest", "newest"]
 
 
 def python_with(which: Which) -> Path | None:

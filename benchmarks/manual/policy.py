@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from flwr.serverapp.strategy import FedAvg
 
@@ -32,7 +32,7 @@ from fl_lowrank.strategies.settings import Settings
 from .. import federation
 
 #: Values by group and name. A group is a module, or a call of `Compressed`.
-Policy: TypeAlias = dict[str, dict[str, Any]]
+type Policy = dict[str, dict[str, Any]]
 
 #: The rounds whose targets a policy has, beside the schedules' spec strings.
 _ROUNDS = 1, 100

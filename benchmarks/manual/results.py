@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
-from typing import Any, TypeAlias
+from typing import Any
 
 from fl_lowrank.compare.effect import compute_standard_error
 from fl_lowrank.runtime.version import VERSION
@@ -27,10 +27,10 @@ RELEASE = VERSION.rpartition(".")[0]
 SEEDS = range(100, 105)
 TIMES = "\N{MULTIPLICATION SIGN}"
 
-Settings: TypeAlias = Mapping[str, Any]
-Figures: TypeAlias = Mapping[str, float]
+type Settings = Mapping[str, Any]
+type Figures = Mapping[str, float]
 #: A run as its file stores it: settings, figures, minutes, and any earlier release.
-Run: TypeAlias = dict[str, Any]
+type Run = dict[str, Any]
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,6 @@ import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -27,8 +26,8 @@ from .large_tasks import adam
 from .methods import State, run_on_grid
 
 #: Returns the features and the labels of a table's rows, in random order.
-_DrawTable: TypeAlias = Callable[[np.random.Generator], tuple[np.ndarray, np.ndarray]]
-_Estimator: TypeAlias = LogisticRegression | MLPClassifier
+type _DrawTable = Callable[[np.random.Generator], tuple[np.ndarray, np.ndarray]]
+type _Estimator = LogisticRegression | MLPClassifier
 
 _NUM_ROWS, _NUM_SITES, _TRAINING_SHARE = 3000, 3, 0.6
 _NUM_AMOUNTS, _FLAGS_PER_ROW = 4, 12

@@ -29,7 +29,7 @@ from fl_lowrank.tools.report.measuring import nmse
 from simulations.data import Partitioning, load_dataset, partition_dataset
 from simulations.data.plays import read_shakespeare
 
-Update = dict[str, Tensor]
+type Update = dict[str, Tensor]
 _CONTEXT, _NUM_TEXTS, _TEXTS_PER_ROUND = 32, 30_000, 160
 
 

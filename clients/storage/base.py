@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from flwr.app import Context
 
@@ -18,7 +18,7 @@ VARIABLE = STATE_FOLDER_VARIABLE
 #: model of downlink compression, the last model that was not the shared one, the
 #: error-feedback state of exchanged optimizer moments, the client's own moments, and
 #: the bits that it has omitted from a masked reply.
-StateKind: TypeAlias = Literal[
+type StateKind = Literal[
     "memory", "reference", "own-model", "moments", "own-moments", "omitted-bits"
 ]
 

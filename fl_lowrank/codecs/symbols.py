@@ -12,7 +12,7 @@ The encoder picks the shortest format. An empty vector encodes to no bytes.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -38,7 +38,6 @@ from .tables import INT64_MAX, Entries, Table
 _MODE_VARINTS, _MODE_ANS = 65, 66
 _MAX_VARINTS = 64  # limited because varints are decoded one by one
 _LOOKUP_CHUNK = 1 << 15  # indices looked up at a time, to stay in the CPU cache
-Entry = TypeVar("Entry", bound=np.generic)
 _SYMBOL_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
 
@@ -171,7 +170,9 @@ def plan_stream(
     return min(best, StreamPlan(len(data), lambda: data), key=lambda w: w.size_bytes)
 
 
-def look_up(table: NDArray[Entry], places: NDArray[np.integer[Any]]) -> NDArray[Entry]:
+def look_up[Entry: np.generic](
+    table: NDArray[Entry], places: NDArray[np.integer[Any]]
+) -> NDArray[Entry]:
     """Return ``table[places]``; the result for out-of-range indices is unspecified.
 
     Parameters

@@ -9,29 +9,26 @@ import re
 from collections import UserDict
 from collections.abc import Iterator, MutableMapping
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from ..errors import SettingError
 from ..runtime.lazy_names import import_location
 from ..types import Compressor, Kind
 from .builtin import BY_CODE, BY_NAME
 
-_Class = TypeVar("_Class", bound=type[Compressor])
-_Key = TypeVar("_Key")
-_Value = TypeVar("_Value")
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
 _import_once = cache(import_location)
 
 
-class _LazyTable(UserDict[_Key, _Value | Any]):
+class _LazyTable[Key, Value](UserDict[Key, Value | Any]):
     """A dict in which a string stands for the value at that location."""
 
-    def __getitem__(self, key: _Key) -> _Value:
+    def __getitem__(self, key: Key) -> Value:
         entry = self.data[key]
         value = _import_once(entry, __package__) if isinstance(entry, str) else entry
-        return cast(_Value, value)
+        return cast(Value, value)
 
-    def load_all(self) -> dict[_Key, _Value]:
+    def load_all(self) -> dict[Key, Value]:
         """Import all values; return the plain dict that this table reads and writes."""
         for key in list(self.data):
             self.data[key] = self[key]
@@ -80,7 +77,7 @@ else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def register(cls: _Class) -> _Class:
+def register[Class: type[Compressor]](cls: Class) -> Class:
     """Register a compressor class for spec strings and decoding, and return it.
 
     Raises

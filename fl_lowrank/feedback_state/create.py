@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, cast, get_args
+from typing import Any, Literal, cast, get_args
 
 from ..errors import SettingError
 from ..feedback import Feedback
@@ -11,12 +11,12 @@ from .per_client import PerClientFeedbackState
 from .server import AggregatedFeedbackState, ServerFeedbackState, new_run_id
 from .vector_files import TemporaryVectors, VectorFiles
 
-MemoryMode: TypeAlias = Literal["sum", "per-node"]
+type MemoryMode = Literal["sum", "per-node"]
 
 
 def parse_memory_mode(given: str) -> MemoryMode:
     """Parse the ``memory`` setting; raise `SettingError` for an unknown mode."""
-    modes = get_args(MemoryMode)
+    modes = get_args(MemoryMode.__value__)
     return cast(MemoryMode, parse_choice("Compressed", "memory", given, modes))
 
 

@@ -15,7 +15,7 @@ from functools import cache
 from importlib.metadata import distributions
 from pathlib import Path
 from types import FrameType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from flwr.app import Array, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
@@ -128,8 +128,8 @@ if not TYPE_CHECKING:
 
 
 #: The next mod or the app itself, which a mod calls with the message.
-ClientAppCallable: TypeAlias = Callable[[Message, Context], Message]
-Mod: TypeAlias = Callable[[Message, Context, ClientAppCallable], Message]
+type ClientAppCallable = Callable[[Message, Context], Message]
+type Mod = Callable[[Message, Context, ClientAppCallable], Message]
 
 # The following values are part of Flower's wire protocol, so they outlive the private
 # names under which Flower defines them.

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from io import BufferedIOBase, BytesIO
 from math import prod
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -27,9 +27,9 @@ from ..model.lazy import Deferred, LazyTensors, bytes_of
 from ..wire.framing import CHECKSUM_SIZE, Buffer, verify_file_checksum
 from ..wire.payloads import num_bytes
 
-Plain: TypeAlias = Any
+type Plain = Any
 #: The bytes of an array, or a tensor that is loaded when its bytes are needed.
-_Blob: TypeAlias = Buffer | Deferred
+type _Blob = Buffer | Deferred
 
 _MAGIC = b"FC"
 VERSION = 1

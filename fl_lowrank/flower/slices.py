@@ -4,7 +4,7 @@ Both ends cut the request's model down to these slices. From there on, the reply
 ordinary update of that smaller model.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 from numpy.typing import NDArray
 
@@ -14,8 +14,6 @@ from ..plan.relations import find_deltas, is_derived, sample_floats
 from ..wire.payloads import Layout
 from .conversions import layout_of_views, record_of_views
 from .model import Model
-
-_Model = TypeVar("_Model", bound=Model)
 
 
 def find_slices(received: Model, returned: Model) -> Layout:
@@ -45,7 +43,7 @@ def find_slices(received: Model, returned: Model) -> Layout:
     return layout_of_views({name: x for name, x in slices.items() if name in found})
 
 
-def cut_model(model: _Model, slices: Layout) -> _Model:
+def cut_model[ModelT: Model](model: ModelT, slices: Layout) -> ModelT:
     """Return a model in which some arrays are replaced by their leading slices.
 
     Raises

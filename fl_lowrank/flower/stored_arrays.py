@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import SupportsBytes, TypeAlias
+from typing import SupportsBytes
 
 from flwr.app import Array, ArrayRecord
 
@@ -10,7 +10,7 @@ from ..model.lazy import TensorStore
 from .model import Model
 
 #: The dtype, shape and serialization type of an array, and its stored bytes.
-_StoredArray: TypeAlias = tuple[str, tuple[int, ...], str, SupportsBytes]
+type _StoredArray = tuple[str, tuple[int, ...], str, SupportsBytes]
 
 
 def store_arrays(

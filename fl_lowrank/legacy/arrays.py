@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
-from typing import Any, TypeAlias
+from typing import Any
 
 from flwr.app import Array, ArrayRecord
 from numpy.lib import format as npy
@@ -17,7 +17,7 @@ from ..plan.facts import APPENDED, Patterns
 from ..plan.relations import find_companions
 
 #: The shapes of a model's arrays; None for an array whose length may vary freely.
-Shapes: TypeAlias = tuple[tuple[int, ...] | None, ...]
+type Shapes = tuple[tuple[int, ...] | None, ...]
 
 
 def to_record(

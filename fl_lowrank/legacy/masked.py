@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 from io import BytesIO
 from math import prod
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import ConfigRecord, RecordDict
@@ -34,7 +34,7 @@ from .windows import (
     unpack_bits,
 )
 
-Shapes: TypeAlias = tuple[tuple[int, ...], ...]
+type Shapes = tuple[tuple[int, ...], ...]
 
 #: Flower's record in each message of a secure aggregation, and its masked arrays.
 STAGE_RECORD, MASKED_KEY = "secaggplus_configs", "masked_params"

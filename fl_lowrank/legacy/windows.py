@@ -18,14 +18,14 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-Integers: TypeAlias = NDArray[np.integer[Any]]
-Floats: TypeAlias = NDArray[np.float64]
-Bytes: TypeAlias = bytes | memoryview
+type Integers = NDArray[np.integer[Any]]
+type Floats = NDArray[np.float64]
+type Bytes = bytes | memoryview
 
 #: Entries that are packed together, and share their checksums. Part of the format.
 CHUNK = 1 << 15

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from io import BufferedIOBase
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from numpy.typing import NDArray
@@ -42,7 +42,7 @@ def _return_unchanged(x: Tensor) -> Tensor:
     return x
 
 
-Source: TypeAlias = Tensor | Deferred
+type Source = Tensor | Deferred
 
 
 class LazyTensors(Mapping[str, Tensor]):

@@ -7,13 +7,13 @@ server clamps the decoded arrays to the ranges that the clients report.
 
 import math
 from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 #: Lower and upper bound; infinite where there is none.
-Range: TypeAlias = tuple[float, float]
+type Range = tuple[float, float]
 
 UNBOUNDED: Range = (-math.inf, math.inf)
 _SAMPLED = 4096  # values that are enough to rule out a bound in most arrays

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ _MIN_TIED_ENTRIES = 256
 _TIE_PROBE_ENTRIES = 32  # entries compared first; they rule out most pairs
 
 #: A few entries of a tensor; tensors with different probes are not equal.
-_Probe: TypeAlias = tuple[float, ...]
+type _Probe = tuple[float, ...]
 
 
 class Survey(NamedTuple):

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import ClassVar, Self, TypeAlias
+from typing import ClassVar, Self
 
 import torch
 from torch import Tensor
@@ -22,7 +22,7 @@ from .products import product, product_dtype
 #: Number of entries converted to the sum's dtype at a time.
 _SLICE = 2**18
 
-Weighted: TypeAlias = "tuple[Addend, float]"
+type Weighted = tuple[Addend, float]
 
 
 @dataclass(frozen=True)

@@ -4,11 +4,10 @@ import re
 import sys
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from . import names, numbers
 
-Value = TypeVar("Value")
 #: Matches a flag. Pasted commands often have a dash instead of two hyphens.
 _FLAG = re.compile(
     r"(?:--|[\u2010-\u2015\u2212]-?){1,2}([a-z][\w-]*)(=.*)?", re.I | re.S
@@ -70,7 +69,7 @@ def one_of(choices: Collection[str]) -> Callable[[str], str]:
     return lambda text: names.find(text, choices) or text
 
 
-def _read(read: Callable[[str], Value], text: str) -> Value:
+def _read[Value](read: Callable[[str], Value], text: str) -> Value:
     try:
         return read(text)
     except ValueError as error:

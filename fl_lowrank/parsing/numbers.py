@@ -9,12 +9,9 @@ expected.
 import math
 import re
 from collections.abc import Callable
-from typing import TypeVar
 
 from .characters import normalize_characters, unquoted
 from .names import split_names
-
-Number = TypeVar("Number", int, float)
 
 #: Error message for a comma between two digits.
 COMMA = (
@@ -97,7 +94,9 @@ def bits_per_second(text: str) -> float:
     return 8.0 * speed if unit == "B" else speed
 
 
-def parse_number_list(text: str, read: Callable[[str], Number]) -> list[Number]:
+def parse_number_list[Number: (int, float)](
+    text: str, read: Callable[[str], Number]
+) -> list[Number]:
     """Parse numbers separated by commas, semicolons, spaces or ``x``.
 
     See `parse_float`.

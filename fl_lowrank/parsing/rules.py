@@ -14,7 +14,6 @@ schedules, because the server resolves them first; see `scheduled`.
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from ..compressors import Then, plugins
 from ..compressors.registry import CLASSES
@@ -29,7 +28,7 @@ from .values import settings_of
 MAX_RULES = 256
 #: Pairs of a pattern and its compressor's syntax tree; a bare compressor has the
 #: pattern "".
-Trees: TypeAlias = tuple[tuple[str, object], ...]
+type Trees = tuple[tuple[str, object], ...]
 
 _AUTO = "auto"
 

@@ -12,7 +12,6 @@ from typing import (
     ForwardRef,
     SupportsIndex,
     TypeAliasType,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -21,8 +20,6 @@ from typing import (
 from ..errors import SettingError, require_at_least
 from . import names, numbers
 from .characters import unquoted
-
-Value = TypeVar("Value")
 
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "on"), True),
@@ -49,7 +46,7 @@ def is_none(value: object, *, empty: bool = True) -> bool:
     return value is None
 
 
-def parse_optional(
+def parse_optional[Value](
     read: Callable[..., Value], who: str, setting: str, value: object, **more: float
 ) -> Value | None:
     """Parse an optional setting with ``read``, one of the functions below."""

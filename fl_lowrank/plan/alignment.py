@@ -11,13 +11,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeAlias
 
 from ..sampling import Arrays
 from . import relations
 from .facts import APPENDED, BUFFERS, matches
 
-Reading: TypeAlias = Mapping[str, Sequence[str]]
+type Reading = Mapping[str, Sequence[str]]
 
 #: What may follow an index in the name of an array; the legacy API adds suffixes.
 LIST_SUFFIXES = ("", APPENDED, *(pattern.replace("*", ".") for pattern in BUFFERS))

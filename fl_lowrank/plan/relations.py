@@ -3,7 +3,7 @@
 import math
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,7 +59,7 @@ class Sample:
         return math.prod(self.shape)
 
 
-Samples: TypeAlias = Mapping[str, Sample]
+type Samples = Mapping[str, Sample]
 
 
 def sample_floats(arrays: Arrays) -> dict[str, Sample]:

@@ -21,7 +21,7 @@ from ..runtime import extras
 if TYPE_CHECKING:
     import networkx as nx
 
-Edge = tuple[int, int]
+type Edge = tuple[int, int]
 
 
 def networkx() -> Any:

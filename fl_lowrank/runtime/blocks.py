@@ -20,7 +20,6 @@ from functools import cache
 from io import BytesIO
 from logging import WARNING
 from pathlib import Path
-from typing import TypeAlias
 
 from ..errors import log
 from .files import name_temporary_file
@@ -33,7 +32,7 @@ from .system import (
 )
 
 #: The offsets at which a part of a file begins and ends.
-_Extent: TypeAlias = tuple[int, int]
+type _Extent = tuple[int, int]
 
 
 class Block:

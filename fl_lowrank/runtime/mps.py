@@ -8,12 +8,9 @@ returns its result on MPS.
 
 from collections.abc import Callable, Mapping
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from torch import Tensor
-
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 
 
 def move_off_mps(x: Tensor) -> Tensor:
@@ -21,7 +18,7 @@ def move_off_mps(x: Tensor) -> Tensor:
     return x.detach().cpu() if x.is_mps else x
 
 
-def with_cpu_fallback(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def with_cpu_fallback[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate a function so that it receives CPU copies of its MPS arguments.
 
     Tensors directly inside a mapping, list or tuple are copied too. Arguments without
@@ -29,7 +26,7 @@ def with_cpu_fallback(function: Callable[_P, _R]) -> Callable[_P, _R]:
     """
 
     @wraps(function)
-    def call(*args: Any, **kwargs: Any) -> _R:
+    def call(*args: Any, **kwargs: Any) -> R:
         moved = {name: _move_argument(value) for name, value in kwargs.items()}
         return function(*map(_move_argument, args), **moved)
 

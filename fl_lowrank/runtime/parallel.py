@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypeVar
 
 import torch
 
@@ -20,11 +19,8 @@ _AHEAD_BYTES = 2**28  # RAM limit for results that are not yet consumed
 #: The limit for workers that cannot be restricted to a share of PyTorch's threads.
 _MAX_UNLIMITED_WORKERS = 2
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-def map_in_threads(
+def map_in_threads[Item, Result](
     function: Callable[[Item], Result],
     items: Iterable[Item],
     num_bytes: int,

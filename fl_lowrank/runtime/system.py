@@ -16,9 +16,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 #: How long an operation is retried while another process has the file open.
 _IN_USE_SECONDS = 5.0 if sys.platform == "win32" else 0.0
@@ -32,7 +29,7 @@ else:
     STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
-def retry_while_in_use(operation: Callable[[], _T]) -> _T:
+def retry_while_in_use[T](operation: Callable[[], T]) -> T:
     """Run a file operation; on Windows, retry it for a few seconds if access is denied.
 
     Windows cannot replace a file while a reader or a virus scanner has it open, or open

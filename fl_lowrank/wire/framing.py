@@ -6,7 +6,6 @@ three. The CRC detects corruption but not tampering.
 
 import functools
 from io import BufferedIOBase
-from typing import TypeAlias
 
 import torch
 from zlib_ng import zlib_ng
@@ -47,7 +46,7 @@ ARRAY_DTYPES: dict[str, torch.dtype] = {
     )
 }
 #: A message, or a zero-copy view of a part of one.
-Buffer: TypeAlias = bytes | memoryview
+type Buffer = bytes | memoryview
 
 
 def dtype_code(dtype: torch.dtype) -> int:

@@ -10,7 +10,7 @@ import tarfile
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,9 +21,9 @@ from .locating import DatasetFiles, Layout
 from .reading import checked_labels, read_unpacked
 
 #: Images of shape (n, 32, 32, 3), and their labels.
-_Images: TypeAlias = tuple[NDArray[np.uint8], NDArray[np.int64]]
+type _Images = tuple[NDArray[np.uint8], NDArray[np.int64]]
 #: The training set and the test set.
-_Splits: TypeAlias = tuple[_Images, _Images]
+type _Splits = tuple[_Images, _Images]
 
 SIDE = 32
 #: The folder in the authors' archive, by number of classes.

@@ -11,18 +11,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from ..errors import SimulationError
 from .dataset import DATA_VARIABLE, data_folder
 from .download import RemoteFile, cache_folder, download_file
 from .reading import find_files, is_unreadable
 
-Content = TypeVar("Content")
-
 
 @dataclass(frozen=True)
-class Layout(Generic[Content]):
+class Layout[Content]:
     """One way to store a dataset in a folder.
 
     Attributes
@@ -42,7 +39,7 @@ class Layout(Generic[Content]):
 
 
 @dataclass(frozen=True)
-class DatasetFiles(Generic[Content]):
+class DatasetFiles[Content]:
     """Where the files of a dataset are stored and published.
 
     Attributes

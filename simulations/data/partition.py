@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from datasets import Dataset as Table
     from flwr_datasets.partitioner import Partitioner
 
-Indices = NDArray[np.int64]
+type Indices = NDArray[np.int64]
 MIN_PARTITION_SIZE = 10
 #: Default fraction of a client's samples that is held out for its evaluation.
 HELD_OUT_FRACTION = 0.1

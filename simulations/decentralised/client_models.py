@@ -17,7 +17,7 @@ _RECOMPUTE_SAMPLES = 1024
 _RECOMPUTE_BATCH_SIZE = 256
 _IMAGES_NDIM = 4
 
-Batch = tuple[int, Tensor, Tensor]  # client, samples, labels
+type Batch = tuple[int, Tensor, Tensor]  # client, samples, labels
 
 
 class ClientModels:

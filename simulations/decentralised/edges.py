@@ -11,7 +11,7 @@ from fl_lowrank.parsing.characters import normalize_characters
 
 from ..data.reading import read_lines
 
-Edge = tuple[int, int]
+type Edge = tuple[int, int]
 
 _LONGEST_SHOWN = 60
 _NUMBER = re.compile(r"(?<![\w.])[\d.]")

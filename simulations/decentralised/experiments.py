@@ -18,7 +18,7 @@ learning rate.
 from collections.abc import Mapping
 from typing import Any
 
-Changes = Mapping[str, Any]
+type Changes = Mapping[str, Any]
 
 _UNEQUAL = {"train_periods": "1,1,2,2", "mix_periods": "1,1,2,2"}
 _TOPK = "topk(fraction=0.1) >> natural()"

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from .measured import Figures, Measured, Sample
 from .study import Claim, Finding, Judge, Settings, Study, or_shorter
@@ -14,7 +14,7 @@ _ROUNDED_FACTORS = "powersgd(rank=10) >> natural()"
 _ROUNDED_ENTRIES = "topk(fraction=0.07) >> natural()"
 #: By error-feedback method: the low-rank compressors, then competitors with about the
 #: same message size.
-_Methods: TypeAlias = Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]]
+type _Methods = Mapping[str, tuple[tuple[str, ...], tuple[str, ...]]]
 _SMALL: _Methods = {
     "plain": (
         ("svd(rank=1)", "atomo(rank=1)"),

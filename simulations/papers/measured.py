@@ -7,10 +7,9 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 #: Values by metric name, one per seed; infinity means "never reached".
-Figures: TypeAlias = Mapping[str, Sequence[float]]
+type Figures = Mapping[str, Sequence[float]]
 
 _DIGITS = 4
 _SECONDS = "seconds"

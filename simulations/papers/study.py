@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeAlias
 
 from .measured import Figures, Measured, NotMeasured
 from .verdict import Verdict
@@ -49,10 +48,10 @@ class Setting:
 
 #: Formats the result for a claim and judges it; raises `NotMeasured` if the result is
 #: missing.
-Judge: TypeAlias = Callable[[Measured], Finding]
+type Judge = Callable[[Measured], Finding]
 #: Settings by name. The names are the keys of the stored results, so they must not
 #: change.
-Settings: TypeAlias = Mapping[str, Setting]
+type Settings = Mapping[str, Setting]
 
 
 @dataclass(frozen=True)

@@ -1,10 +1,9 @@
 """The compression ratio that a deployment would see on the network."""
 
 import math
-from typing import get_args
 
 from fl_lowrank.flower.socket_bytes import estimate_plain_overhead
-from fl_lowrank.strategies.ledger import Direction
+from fl_lowrank.strategies.ledger.rows import DIRECTIONS
 
 from .summary import FLOAT32_BYTES, Summary
 
@@ -24,7 +23,7 @@ def estimate_network_ratio(summary: Summary) -> float:
         return 0.0
     num_requests = down / model_bytes  # each has one model, and gets one reply
     plain = 0.0
-    for direction in get_args(Direction):
+    for direction in DIRECTIONS:
         # Each message has a record of config values or metrics, and a model adds one.
         per_message = estimate_plain_overhead({}, 1, direction)
         per_model = estimate_plain_overhead(sizes, 2, direction) - per_message

@@ -9,7 +9,7 @@ from .graph_report import MEASURED
 from .overhead import estimate_network_ratio
 from .summary import BALANCED, Summary
 
-Row = dict[str, str | float | None]
+type Row = dict[str, str | float | None]
 
 _SETTINGS = ("uplink", "downlink", "preset", "feedback", "dataset", "model")
 _GRAPH_SETTINGS = ("method", "compressor", "topology", "dataset", "model")

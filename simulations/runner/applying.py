@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from ..storage.locks import claim_runs, lock_planning
 from ..storage.results import (
@@ -17,11 +16,9 @@ from ..storage.results import (
 )
 from .planning import Action, PlannedRun
 
-AnyRun = TypeVar("AnyRun")
-
 
 @dataclass
-class RunQueue(Generic[AnyRun]):
+class RunQueue[AnyRun]:
     """The runs that a command has claimed, by their folders.
 
     Iteration prepares each run's folder, so take a run only when it can start. After a
@@ -76,7 +73,7 @@ class RunQueue(Generic[AnyRun]):
 
 
 @contextmanager
-def apply_plan(
+def apply_plan[AnyRun](
     plan: Sequence[PlannedRun],
     runs: Sequence[AnyRun],
     root: Path,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ..common.devices import set_visible_gpus
 from ..storage.results import RunFolder
-from .applying import AnyRun, RunQueue
+from .applying import RunQueue
 from .parallel import exit_with_parent, process_context
 
 _POLL_SECONDS = 0.2
@@ -26,7 +26,7 @@ class _Job(NamedTuple):
     begin: float
 
 
-def execute_runs(
+def execute_runs[AnyRun](
     queue: RunQueue[AnyRun],
     execute: Callable[[AnyRun], object],
     slots: Sequence[str | None],
@@ -83,7 +83,7 @@ def execute_runs(
             RunFolder(job.folder).add_wall_seconds(time.monotonic() - job.begin)
 
 
-def _work(
+def _work[AnyRun](
     execute: Callable[[AnyRun], object],
     run: AnyRun,
     gpu: str | None,

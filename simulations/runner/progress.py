@@ -12,7 +12,7 @@ from rich.text import Text
 from ..report.tables import format_megabytes
 from ..storage.results import Round, RunFolder
 
-OnRound = Callable[[Round], None]
+type OnRound = Callable[[Round], None]
 
 _LINES_WITHOUT_TERMINAL = 10
 #: Set by Jupyter, whose cells pose as terminals, but cannot move the cursor up.

@@ -30,7 +30,7 @@ _PATIENCE_SECONDS = 600.0
 _WAIT = "wait until that command ends"
 
 #: The settings of runs, by their folders.
-Claims = Mapping[Path, Mapping[str, Any]]
+type Claims = Mapping[Path, Mapping[str, Any]]
 
 
 def lock_planning(root: Path) -> AbstractContextManager[bool]:

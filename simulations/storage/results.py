@@ -78,7 +78,7 @@ DISCARDED_WARNING = (
     "ones, so start a new run for a result that can be repeated."
 )
 
-Round = dict[str, Any]
+type Round = dict[str, Any]
 
 
 class StorableSettings(Protocol):

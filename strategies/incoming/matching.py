@@ -7,7 +7,6 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from logging import WARNING
-from typing import TypeAlias
 
 from flwr.app import Error, Message, MessageType, Metadata, RecordDict
 
@@ -157,7 +156,7 @@ class PendingRequest(MessageContext):
 
 
 #: A request with its reply.
-MatchedReply: TypeAlias = tuple[PendingRequest, Message]
+type MatchedReply = tuple[PendingRequest, Message]
 
 
 def purpose_of(message: Message) -> Purpose | None:

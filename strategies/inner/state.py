@@ -9,7 +9,7 @@ from inspect import isroutine
 from itertools import chain, repeat
 from logging import WARNING, Logger
 from pathlib import PurePath
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -62,7 +62,7 @@ class _Link:
 
 
 #: The link for each saved strategy, by the strategy's ``id``.
-_Links: TypeAlias = Mapping[int, _Link]
+type _Links = Mapping[int, _Link]
 
 
 class InnerState:

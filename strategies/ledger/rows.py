@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias, get_args
+from typing import Literal, NamedTuple, get_args
 
 from fl_lowrank.capabilities import Capabilities
 from fl_lowrank.plan.causes import Cause
@@ -12,14 +12,14 @@ from fl_lowrank.plan.rules import Mode, Reason
 
 from ..reporting.envelopes import Envelopes
 
-Direction = Literal["up", "down"]
-Purpose = Literal["train", "evaluate"]
-DIRECTIONS: tuple[Direction, ...] = get_args(Direction)
-PURPOSES: tuple[Purpose, ...] = get_args(Purpose)
+type Direction = Literal["up", "down"]
+type Purpose = Literal["train", "evaluate"]
+DIRECTIONS: tuple[Direction, ...] = get_args(Direction.__value__)
+PURPOSES: tuple[Purpose, ...] = get_args(Purpose.__value__)
 #: Round, direction and purpose: the key under which message sizes are summed.
-Kind: TypeAlias = tuple[int, Direction, Purpose]
+type Kind = tuple[int, Direction, Purpose]
 #: Direction, name, mode, reason and cause: the key of an array's summed bytes.
-ArrayKind: TypeAlias = tuple[Direction, str, Mode, Reason, Cause | None]
+type ArrayKind = tuple[Direction, str, Mode, Reason, Cause | None]
 #: Clients choose the names of new arrays, so further ones count as overhead.
 _MAX_ARRAY_ROWS = 1 << 17
 #: They also choose the keys of their metrics; further ones count under an empty key.

@@ -30,7 +30,7 @@ def save_counts(
         (round_, DIRECTIONS.index(direction), PURPOSES.index(purpose), *sums)
         for (round_, direction, purpose), sums in totals.items()
     ]
-    width = len(get_args(Kind)) + len(Totals._fields)
+    width = len(get_args(Kind.__value__)) + len(Totals._fields)
     return {
         "clients": list(clients),
         "totals": np.array(rows, np.int64).reshape(len(rows), width),

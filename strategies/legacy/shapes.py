@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from threading import RLock
-from typing import Any, TypeAlias
+from typing import Any
 
 from flwr.common import Parameters
 
@@ -17,7 +17,7 @@ from ..inner.held import unwrap_strategies
 from .inbox import read_valid_arrays
 
 #: The number, the type and the shapes of some tensors, in words.
-Form: TypeAlias = tuple[str, ...]
+type Form = tuple[str, ...]
 
 _METHOD = "aggregate_fit"
 _intercepting = RLock()

@@ -7,7 +7,7 @@ be higher than the one that ``fl-lowrank compare`` measures on serialized messag
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from flwr.app import ArrayRecord, RecordDict
 
@@ -21,7 +21,7 @@ from .value_sizes import measure_value
 #: that were sent, and ``"plain up"`` and ``"plain down"`` to those of plain Flower.
 #: ``"network up"`` and ``"network down"`` are the traffic of messages without an entry
 #: in the ledger, and ``"plain network"`` is plain Flower's overhead in both directions.
-Envelopes: TypeAlias = Counter[str]
+type Envelopes = Counter[str]
 
 # The sizes in Flower's protobuf messages, as measured with Flower 1.41.
 _METADATA = {"down": 110, "up": 125}

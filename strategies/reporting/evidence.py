@@ -14,7 +14,7 @@ from ..ledger import Direction, Ledger
 #: A smaller cost is below Flower's own overhead for two messages.
 MIN_BYTES = 1 << 14
 
-_Rows = Sequence[Mapping[str, Any]]
+type _Rows = Sequence[Mapping[str, Any]]
 
 
 def is_due_to_size_floor(

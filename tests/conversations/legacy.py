@@ -1,7 +1,7 @@
 """A federation on Flower's legacy API that reports its instructions and results."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from flwr.app import Array, Context, RecordDict
 from flwr.client import Client, NumPyClient
@@ -13,11 +13,11 @@ from flwr.server.strategy import FedAvg
 from clients import CompressedClient, ContextHome
 from strategies import Compressed
 
-Records: TypeAlias = Mapping[str, Mapping[str, object]]
+type Records = Mapping[str, Mapping[str, object]]
 #: Receives a label and the content of each delivered message.
-Listener: TypeAlias = Callable[[str, Records], None]
+type Listener = Callable[[str, Records], None]
 #: Returns the trained arrays of a client, given the global model and its partition.
-Fit: TypeAlias = Callable[[NDArrays, int], NDArrays]
+type Fit = Callable[[NDArrays, int], NDArrays]
 
 
 class _Client(NumPyClient):

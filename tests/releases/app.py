@@ -6,7 +6,7 @@ and clients exchange only Flower's protobuf bytes.
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
@@ -28,9 +28,9 @@ except ImportError:  # in the first releases
     from simulations.loopback import LoopbackGrid
 
 NUM_CLIENTS = 2
-Model: TypeAlias = dict[str, np.ndarray]
+type Model = dict[str, np.ndarray]
 #: Delivers a request to a client, by its index and the method; returns the reply.
-Deliver: TypeAlias = Callable[[int, str, bytes], bytes]
+type Deliver = Callable[[int, str, bytes], bytes]
 
 
 def initial_model() -> Model:

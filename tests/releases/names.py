@@ -11,9 +11,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
-from typing import TypeAlias
 
-Signature: TypeAlias = list[str] | None
+type Signature = list[str] | None
 
 _REFERENCE = Path(__file__).parents[2] / "docs" / "reference"
 _PACKAGES = "fl_lowrank", "clients", "strategies", "compare"

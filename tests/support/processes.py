@@ -8,19 +8,17 @@ import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 import torch
 
 from simulations.runner.parallel import process_context
 
-P = ParamSpec("P")
-Result = TypeVar("Result")
-
 _M_MMAP_THRESHOLD = -3  # of glibc's malloc.h
 
 
-def run(function: Callable[P, Result], *args: P.args, **kwargs: P.kwargs) -> Result:
+def run[**P, Result](
+    function: Callable[P, Result], *args: P.args, **kwargs: P.kwargs
+) -> Result:
     """Call a module-level function in a new process; return or raise its outcome.
 
     Raises

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-Floats = NDArray[np.float64]
+type Floats = NDArray[np.float64]
 
 #: The smallest magnitude, in steps, of an entry that is sent: among sparse entries, and
 #: among dense ones. The cheaper a zero is, the more entries are best rounded to zero.

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, groupby
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -35,7 +34,7 @@ from .joint_payload import JOINT, MAX_UNIT_EXPONENT
 from .matrix_components import MatrixBatch, RoundedFactors, max_useful_rank
 
 #: Factors by the index of their matrix.
-_Factors: TypeAlias = Mapping[int, RoundedFactors]
+type _Factors = Mapping[int, RoundedFactors]
 
 _LEVELS = replace(LEVELS, hasty=True)  # coded by magnitude class
 _MIN_STEP = 2.0**-23  # relative to the largest entry, unless the dtype is coarser

@@ -21,7 +21,7 @@ from ...rng import Rng
 from ...sampling import spread_indices
 from .entry_costs import EntryCosts, Floats, choose_dead_zones
 
-Ranks = NDArray[np.int64]
+type Ranks = NDArray[np.int64]
 
 #: The Lagrange multiplier: the squared error, in squared steps, that one bit is worth.
 _ERROR_PER_BIT = 0.1

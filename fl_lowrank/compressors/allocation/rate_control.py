@@ -8,7 +8,7 @@ next attempt. After a near miss, only some of its shards are encoded again.
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,8 +18,7 @@ from .entry_costs import DEAD_ZONES, Floats
 from .joint_payload import is_empty
 from .joint_quantizer import JointQuantizer
 
-Written = TypeVar("Written")
-Limits = tuple[float, float]  # the finest and the coarsest step
+type Limits = tuple[float, float]  # the finest and the coarsest step
 
 #: Accepted fractions of the requested size and of the requested error.
 SIZE_ACCEPTED = 0.95
@@ -102,7 +101,7 @@ class Target:
         return found
 
 
-class EncodedShard(NamedTuple, Generic[Written]):
+class EncodedShard[Written](NamedTuple):
     """A shard as `RateControl` has had it written, with its step, bytes and NMSE."""
 
     written: Written
@@ -112,7 +111,7 @@ class EncodedShard(NamedTuple, Generic[Written]):
     is_empty: bool
 
 
-class RateControl(Generic[Written]):
+class RateControl[Written]:
     """Encodes the shards of a message so that together they meet a target.
 
     Parameters

@@ -22,7 +22,7 @@ subnormal numbers and zeros are covered.
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -65,7 +65,7 @@ _NAN_EXPONENT = 1 << 14  # larger than all biased exponents
 
 #: Returns the integers to add to the mantissas of a chunk of entries; a carry into the
 #: exponent rounds up. The arguments are the chunk and the index of its first entry.
-Carry: TypeAlias = Callable[[Tensor, int], Tensor | int]
+type Carry = Callable[[Tensor, int], Tensor | int]
 
 
 def _encode_powers(who: str, x: Tensor, carry: Carry | None = None) -> Payload:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -14,7 +13,7 @@ from ...types import Tensors
 from .domains import Domain, Simplex
 
 #: Maps parameters by name to the gradients of the loss, under the same names.
-Gradient: TypeAlias = Callable[[dict[str, Tensor]], Mapping[str, Tensor | None]]
+type Gradient = Callable[[dict[str, Tensor]], Mapping[str, Tensor | None]]
 
 #: Step size multipliers for a block after a trial: the trial was accepted; it was
 #: accepted although this block overshot; it was rejected and this block overshot.

@@ -11,7 +11,7 @@ from . import additive, domain, form, sizes, state, statistics
 from .examples import DTYPES, SHAPES, ContractError, report_exceptions
 from .guarantees import FEW_ENTRIES
 
-Law = Callable[[Compressor, Shape, torch.dtype, torch.device | str], None]
+type Law = Callable[[Compressor, Shape, torch.dtype, torch.device | str], None]
 
 #: Checks that run on every combination of shape and dtype.
 LAWS: tuple[Law, ...] = (

@@ -1,7 +1,7 @@
 """Conversion of arrays to the dense, real-valued tensors that a client would send."""
 
 import math
-from typing import Any, TypeAlias, TypeGuard
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from ...numerics.entries import view_as_real
 from ...runtime.mps import move_off_mps
 from ..limits import MAX_ENTRIES
 
-Array: TypeAlias = Tensor | NDArray[Any]
+type Array = Tensor | NDArray[Any]
 
 
 def is_array(value: object) -> TypeGuard[Array]:

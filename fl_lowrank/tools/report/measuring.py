@@ -4,7 +4,6 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -17,7 +16,6 @@ from ...rng import stream
 from ...types import Compressor, Guarantee
 from ...wire import payloads
 
-_T = TypeVar("_T")
 _TIME_LIMIT = 1.0  # seconds
 _FRAMING = 100  # approximate bytes of a message besides its values
 
@@ -129,7 +127,7 @@ def nmse(x: Tensor, y: Tensor) -> float:
     return off / float(wide.square().sum()) if peak > 0.0 else off
 
 
-def best_of(action: Callable[[], _T], repeats: int) -> tuple[float, _T]:
+def best_of[T](action: Callable[[], T], repeats: int) -> tuple[float, T]:
     """Return the fastest of several runs in milliseconds, and the last result."""
     times = []
     for _ in range(max(repeats, 1)):

@@ -13,10 +13,10 @@ from typing import Any, Literal
 
 from .records import Direction
 
-Copies = tuple[int, ...]
+type Copies = tuple[int, ...]
 """The delay, in exchanges, of each copy of a message that arrives."""
 
-Crash = Literal["before_save", "after_reply"]
+type Crash = Literal["before_save", "after_reply"]
 
 LOST: Copies = ()
 DELIVERED: Copies = (0,)

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import wraps
 from threading import RLock, current_thread
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from flwr.app import Context, Message, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
@@ -17,10 +17,8 @@ from .network import Network
 from .node import NodeConfig, make_contexts
 from .transport import become_server
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
-
-def synchronized(method: _Method) -> _Method:
+def synchronized[Method: Callable[..., Any]](method: Method) -> Method:
     """Admit one thread at a time, since Flower's legacy server has one per client."""
 
     @wraps(method)
@@ -28,7 +26,7 @@ def synchronized(method: _Method) -> _Method:
         with grid._lock:
             return method(grid, *args, **kwargs)
 
-    return cast(_Method, locked)
+    return cast(Method, locked)
 
 
 class LoopbackGrid(Network, Grid):
@@ -240,4 +238,4 @@ class LoopbackGrid(Network, Grid):
 
 
 #: Type of the fixture ``federation``, which takes the arguments of `LoopbackGrid`.
-Federation: TypeAlias = Callable[..., LoopbackGrid]
+type Federation = Callable[..., LoopbackGrid]

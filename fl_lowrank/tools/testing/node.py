@@ -16,7 +16,7 @@ from .process import in_new_process, make_picklable
 from .records import EventKind
 from .transport import acting_as_client
 
-NodeConfig = Mapping[str, UserConfigValue]
+type NodeConfig = Mapping[str, UserConfigValue]
 
 logger = logging.getLogger(__name__)
 

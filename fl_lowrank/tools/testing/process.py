@@ -8,12 +8,10 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from multiprocessing import get_context
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
-
-ResultT = TypeVar("ResultT")
 
 #: The function that the forked process calls; a global, so that it is not pickled.
 _call: Callable[[], Any]
@@ -26,7 +24,7 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed)
 
 
-def in_new_process(call: Callable[[], ResultT], seed: int) -> ResultT | None:
+def in_new_process[ResultT](call: Callable[[], ResultT], seed: int) -> ResultT | None:
     """Call a function in a forked process with its own seed, and return the result.
 
     Changes to global variables are lost. Returns None if the process dies.

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
-Direction = Literal["down", "up"]
+type Direction = Literal["down", "up"]
 #: The metric by which clients are weighted, as in Flower's strategies.
 _WEIGHT = "num-examples"
 

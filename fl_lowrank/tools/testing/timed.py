@@ -6,7 +6,7 @@ A virtual clock makes it possible to test stragglers and slow links before deplo
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from flwr.app import Message, MessageType
 from flwr.clientapp import ClientApp
@@ -18,7 +18,7 @@ from .transport import set_metadata
 #: Tolerance in seconds for rounding errors in Unix times.
 _ROUNDING = 1e-3
 #: One value for all clients, one per client, or a function of the partition ID.
-PerClient: TypeAlias = float | Sequence[float] | Callable[[int], float]
+type PerClient = float | Sequence[float] | Callable[[int], float]
 
 
 class TimedGrid(LoopbackGrid):

@@ -21,7 +21,7 @@ _LABELS = ("y", "labels", "targets", "label", "target")
 _PREFERRED = (("x_{}", "y_{}"), ("{}_images", "{}_labels"))
 
 #: The keys of a set's samples and labels.
-_Keys = tuple[str, str]
+type _Keys = tuple[str, str]
 
 
 def read_npz(path: Path, role: Role, notes: list[str]) -> tuple[Split, Split]:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from ...errors import SimulationError
 
-Array = NDArray[Any]
+type Array = NDArray[Any]
 FLOAT32_BYTES = 4
 #: The usual names of the two sets, in order of preference.
 TRAIN_NAMES = ("train", "training")

@@ -14,7 +14,7 @@ from .quadratics import Problem
 
 #: Returns the model update of a round, or None for no update. The arguments are the
 #: round number (from 0), the model, and all clients' gradients at the model.
-UpdateRule = Callable[[int, Tensor, Tensor], Tensor | None]
+type UpdateRule = Callable[[int, Tensor, Tensor], Tensor | None]
 
 #: Error feedback works on named tensors; one tensor holds all clients' vectors.
 _VECTOR = "x"

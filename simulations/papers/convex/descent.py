@@ -16,7 +16,7 @@ from .quadratics import Problem
 
 #: Returns new importance weights from the iterates, the updates and the previous
 #: weights, all of shape (n, d).
-Weigh = Callable[[Tensor, Tensor, Tensor], Tensor]
+type Weigh = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 _DIVERGED = 1e3
 

@@ -16,7 +16,7 @@ GAPS = tuple(10.0 ** (-power / 2) for power in range(1, 13))
 _MAX_DOUBLINGS = 12
 
 #: Builds a method for a problem, because its importance weights may depend on it.
-MethodOf = Callable[[Problem], DescentMethod]
+type MethodOf = Callable[[Problem], DescentMethod]
 
 
 def compare(

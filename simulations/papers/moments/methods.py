@@ -19,7 +19,7 @@ from fl_lowrank.wire.payloads import layout_of
 
 from .sampling import NUM_TURNS
 
-Tensors = dict[str, Tensor]
+type Tensors = dict[str, Tensor]
 
 _FIT_STEPS = 10
 

@@ -13,7 +13,7 @@ from ...local.training import adamw, train_locally
 from ...models import MODELS, build_model
 from ...settings.options import Options, option
 
-Tensors = dict[str, Tensor]
+type Tensors = dict[str, Tensor]
 
 LEARNING_RATE, BATCH_SIZE = 4e-3, 4
 #: Number of snapshots per run.

@@ -22,7 +22,7 @@ _MAX_QUOTED = 40
 _PLAIN_PUNCTUATION = str.maketrans("\u2018\u2019\u201c\u201d\u2013\u2014", "''\"\"--")
 
 #: The number of a row's first line, and the row's cells.
-Row = tuple[int, list[str]]
+type Row = tuple[int, list[str]]
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from logging import INFO
 from time import monotonic
 
 from ..errors import SettingError, log
-from ..runtime.parallel import Item, Result, map_in_threads
+from ..runtime.parallel import map_in_threads
 from ..wire.payloads import Layout, num_bytes
 
 #: Environment variable that overrides `DEFAULT_SHARD_BYTES`.
@@ -75,7 +75,7 @@ def split_into_shards(names: Iterable[str], layout: Layout) -> list[tuple[str, .
     return [tuple(shard) for shard in shards]
 
 
-def map_shards(
+def map_shards[Item, Result](
     function: Callable[[Item], Result], items: Iterable[Item], model_bytes: int
 ) -> Iterator[Result]:
     """Apply a function to the shards of a model, in threads if there are several."""
@@ -122,7 +122,7 @@ class Progress:
             log(INFO, text, self._action, *millions, now - self._begin)
 
 
-def track_progress(
+def track_progress[Result](
     action: str, results: Iterator[Result], counts: Sequence[int]
 ) -> Iterator[Result]:
     """Yield results, each for a number of parameters, and log the `Progress`."""

@@ -23,7 +23,7 @@ from ..errors import SimulationError
 from .dataset import Dataset
 from .dialogues import dialogues
 from .download import RemoteFile
-from .locating import Content, DatasetFiles, Layout
+from .locating import DatasetFiles, Layout
 from .reading import read_lines
 
 #: Number of characters per sample.
@@ -100,7 +100,7 @@ def plays(text: str, source: str = "the text") -> Dataset:
     )
 
 
-def _describe_files(read: Callable[[Path], Content]) -> DatasetFiles[Content]:
+def _describe_files[Content](read: Callable[[Path], Content]) -> DatasetFiles[Content]:
     layout: Layout[Content] = Layout(
         [("input.txt", "input.txt.gz")],
         lambda paths: read(paths[0]),

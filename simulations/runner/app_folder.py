@@ -23,6 +23,7 @@ name = "fl-lowrank-simulation"
 version = "1.0.0"
 description = "A run of fl-lowrank simulate"
 license = "Apache-2.0"
+requires-python = ">=3.14"
 # Install fl-lowrank on each machine, and do not list it here: it is not on PyPI, where
 # Flower would look for it.
 dependencies = []

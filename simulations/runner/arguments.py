@@ -7,6 +7,7 @@ The steps are `parsing` the command line, `merging` it with the folder's request
 import argparse
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from logging import CRITICAL
 from pathlib import Path
 
@@ -85,6 +86,10 @@ def read_arguments(argv: Sequence[str] | None = None) -> Arguments | Export:
         check(listing.runs)
         if found.write_app is not None:
             return _read_export(found, listing.runs, command.root)
+    if found.engine == "flower" and find_spec("ray") is None:
+        _check_needs_no_ray(command, found.ray_address)
+        print("Ray is not installed, so the runs use --engine loopback.")
+        found.engine = "loopback"
     _check_engine(listing.all_runs, found.engine)
     if found.ray_address:
         _check_address(found.ray_address, found.engine)
@@ -132,6 +137,16 @@ def _place_new_devices(arguments: Arguments) -> Arguments:
         for device in dict.fromkeys(run.settings.device for run in arguments.runs)
     }
     return replace(arguments, placements=placements)
+
+
+def _check_needs_no_ray(command: Command, ray_address: str) -> None:
+    """Reject the flags that ask for Ray, which is not installed."""
+    if ray_address or "engine" in command.given_flags:
+        flag = "--ray-address" if ray_address else "--engine flower"
+        raise SimulationError(
+            f"{flag} needs Ray, which is not installed: install flwr[simulation] where "
+            "Ray has a build, or use --engine loopback without --ray-address."
+        )
 
 
 def _check_engine(runs: Sequence[Run], engine: str) -> None:

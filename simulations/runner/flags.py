@@ -122,7 +122,7 @@ def build_parser() -> argparse.ArgumentParser:
         choices=_ENGINES,
         default="flower",
         help="flower: run with flwr run and Ray; loopback: run the same apps in one "
-        "process (default: %(default)s)",
+        "process (default: %(default)s if Ray is installed)",
     )
     parser.add_argument(
         "--num-gpus-per-client",

@@ -1,6 +1,7 @@
 """Build the user's own strategy."""
 
 import inspect
+from annotationlib import Format
 from collections.abc import Mapping
 from typing import Any
 
@@ -25,7 +26,8 @@ def build_custom_strategy(settings: Settings, sampling: Mapping[str, Any]) -> St
         if is_deployed():  # the strategy may draw the seed of its noise now
             randomize_generators()
         _reject_legacy(build)
-        parameters = inspect.signature(build).parameters
+        signature = inspect.signature(build, annotation_format=Format.FORWARDREF)
+        parameters = signature.parameters
         if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
             sampling = {k: value for k, value in sampling.items() if k in parameters}
         try:

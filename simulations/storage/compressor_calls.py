@@ -1,5 +1,6 @@
 """The arguments of a run's compressors, with the defaults that spec strings omit."""
 
+from annotationlib import Format
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -61,9 +62,10 @@ def list_calls(run_config: Mapping[str, Any]) -> list[CompressorCall]:
 
 def _add_defaults(call: Call) -> CompressorCall:
     given = dict(call.settings)
+    declared = signature(CLASSES[call.name], annotation_format=Format.FORWARDREF)
     arguments = {
         key: format_setting(given.get(key, parameter.default))
-        for key, parameter in signature(CLASSES[call.name]).parameters.items()
+        for key, parameter in declared.parameters.items()
         if key in given or parameter.default is not None
     }
     return CompressorCall(call.name, arguments, list(given))

@@ -1,6 +1,7 @@
 """``fl-lowrank simulate --write-app``."""
 
 import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ from flwr.cli.build import build_fab_from_disk
 from flwr.common.config import get_fab_config, parse_config_args
 
 from fl_lowrank.__main__ import main
-from simulations.config import default_run_config
+from simulations.config import PROJECT_FOLDER, default_run_config
 
 
 @pytest.fixture(autouse=True)
@@ -29,6 +30,8 @@ def test_the_app_has_the_settings_of_one_run(tmp_path, capsys):
     assert [path.name for path in tmp_path.iterdir()] == ["my app"]
     project = get_fab_config(build_fab_from_disk(tmp_path / "my app"))
     assert project["project"]["dependencies"] == []
+    own = tomllib.loads((PROJECT_FOLDER / "pyproject.toml").read_text("utf-8"))
+    assert project["project"]["requires-python"] == own["project"]["requires-python"]
     assert project["tool"]["flwr"]["app"]["config"] == default_run_config() | {
         "dataset": str(tmp_path / "Jo's [ü].npz"),
         "model": f"{tmp_path / 'task.py'}:Net",

@@ -1,16 +1,14 @@
-# Requires only make, and Python 3.11 to 3.14 with ensurepip, pip or uv.
+# Requires only make, and either uv or any Python with pip or ensurepip. uv then finds
+# or downloads the Python of .python-version.
 SHELL := /bin/sh
-# A Python with ensurepip is preferred; those of Ubuntu and Colab lack it.
-PYTHON ?= $(shell for m in ensurepip venv; do \
-	for p in python3.11 python3.12 python3.13 python3.14 python3; do \
-	$$p -c "import $$m, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))" \
-	2>/dev/null && echo $$p && exit; done; done)
+PYTHON ?= $(shell cat .python-version)
+UV := $(or $(shell command -v uv),.uv/bin/uv)
 BIN := .venv/bin
 READY := .venv/.ready
 # A cached page would not repeat its warnings, so each build starts afresh.
 SPHINX := $(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs
-# Slow tests use the oldest and the newest Flower that pyproject.toml allows.
-FLOWERS := .venv/flower-oldest/.ready .venv/flower-newest/.ready
+# Slow tests also use the newest Flower that pyproject.toml allows.
+NEWEST_FLOWER := .venv/flower-newest/.ready
 export FLWR_TELEMETRY_ENABLED := 0
 export FLWR_DISABLE_UPDATE_CHECK := 1
 # Cache bytecode: a run starts many processes, and recompiling PyTorch and Flower in each
@@ -24,7 +22,7 @@ endif
 # The workers already use all cores.
 test slow: export OMP_NUM_THREADS := 1
 
-.PHONY: run test gpu slow soak flowers check docs reference
+.PHONY: run test gpu slow soak check docs reference
 
 run: $(READY)
 	$(BIN)/python -m simulations $(ARGS)
@@ -36,8 +34,8 @@ test: $(READY)
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist loadfile \
 	--no-loadscope-reorder $(ARGS)
 
-# All tests that `make test` leaves out, also with other Flower versions and releases.
-slow: flowers
+# All tests that `make test` leaves out, also with the newest Flower and earlier releases.
+slow: $(NEWEST_FLOWER)
 	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal \
 	-m "(ci or slow) and not gpu" $(ARGS)
 
@@ -50,8 +48,6 @@ gpu: $(READY)
 soak: $(READY)
 	$(BIN)/python -m tests.generated $(ARGS); first=$$?; \
 	$(BIN)/python -m tests.generated.secure $(ARGS) && exit $$first
-
-flowers: $(FLOWERS)
 
 # Formatting, lint, types, and the documentation with its links, as in CI.
 check: $(READY)
@@ -71,37 +67,29 @@ reference: $(READY)
 	$(SPHINX) --define root_doc=index --define 'include_patterns=*.rst' \
 	docs/reference docs/reference/html
 
-# Gives .venv its own pip by the first means that the machine has. The machine's pip may
-# be too old to install into another environment, so it only fetches a temporary pip.
-define ADD_PIP
-has() { "$$@" --version >/dev/null 2>&1; }; \
-has $(BIN)/python -m pip && exit; \
-has $(BIN)/python -m ensurepip && exec $(BIN)/python -m ensurepip --default-pip >/dev/null; \
-has uv && exec uv pip install --quiet --python $(BIN)/python pip; \
-for pip in "$(PYTHON) -m pip" pip3 pip; do \
-	has $$pip || continue; \
-	$$pip install --quiet --disable-pip-version-check --upgrade --target .venv/first pip && \
-	PYTHONPATH=.venv/first $(BIN)/python -m pip install --quiet --ignore-installed pip && \
-	rm -r .venv/first; exit; \
-done; \
-package=$$($(BIN)/python -c 'import sys; print("python3.%d-venv" % sys.version_info[1])'); \
-echo "make: expected ensurepip, pip or uv, found none; on Debian and Ubuntu, run: sudo apt install $$package" >&2; \
-exit 1
-endef
+# Runs outside the clone, where pyenv would insist on the Python of .python-version.
+.uv/bin/uv:
+	@cd / && has() { "$$@" --version >/dev/null 2>&1; }; \
+	folder="$(CURDIR)/.uv"; \
+	set -- install --quiet --disable-pip-version-check -c "$(CURDIR)/constraints.txt" uv; \
+	for pip in "python3 -m pip" pip3 pip; do \
+		has $$pip && exec $$pip "$$@" --upgrade --target "$$folder"; \
+	done; \
+	has python3 -m ensurepip && python3 -m venv "$$folder" && exec "$$folder/bin/pip" "$$@"; \
+	echo "make: expected uv, pip or ensurepip, found none; install uv, or on Debian and Ubuntu run: sudo apt install python3-pip" >&2; \
+	exit 1
 
-# uv is much faster than pip. The editable install is repeated only when a requirement
-# changes.
-$(READY): pyproject.toml constraints.txt
-	@test -n "$(PYTHON)" || { \
-	echo "make: expected Python 3.11 to 3.14 on the PATH, found none; install one, or run make PYTHON=/path/to/python" >&2; \
+# An existing .venv stays, unless its Python is too old for the package. The editable
+# install is repeated only when a requirement changes.
+$(READY): pyproject.toml constraints.txt .python-version | $(filter .uv/bin/uv,$(UV))
+	@$(BIN)/python -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null || \
+	"$(UV)" venv --clear --python "$(PYTHON)" .venv || { \
+	echo "make: expected Python $(PYTHON), which uv could neither find nor download; install it, or run make PYTHON=/path/to/python" >&2; \
 	exit 1; }
 	@echo "Installing PyTorch, Flower and the tools into .venv: several GB and a few minutes, the first time only."
-	test -x $(BIN)/python || $(PYTHON) -m venv --without-pip .venv
-	@$(ADD_PIP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
-	$(BIN)/uv pip install --python $(BIN)/python -c constraints.txt -e '.[dev]'
+	"$(UV)" pip install --python $(BIN)/python -c constraints.txt -e '.[dev]'
 	@touch $@
 
-$(FLOWERS): .venv/flower-%/.ready: $(READY)
-	$(BIN)/python -m tests.other_flower $*
+$(NEWEST_FLOWER): $(READY)
+	$(BIN)/python -m tests.other_flower
 	@touch $@

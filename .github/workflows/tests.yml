@@ -21,7 +21,7 @@ jobs:
           fetch-depth: 0 # the tests of releases unpack earlier commits
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Check and test
         run: bash .ci/run
 
@@ -35,7 +35,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Run the slow tests
         run: make slow
       - name: Check that the generated federations catch inserted faults
@@ -50,7 +50,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Test with the newest versions
         env:
           OMP_NUM_THREADS: "1"
@@ -69,7 +69,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Test
         if: runner.os != 'Windows'
         run: make test

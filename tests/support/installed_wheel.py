@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.other_flower import ROOT, python_with, site_packages
+from tests.other_flower import ROOT, find_newest_python, site_packages
 
 
 @pytest.fixture(scope="session")
@@ -32,7 +32,7 @@ def create_environment(folder: Path, requirement: str) -> Path:
         [sys.executable, "-m", "venv", "--without-pip", str(folder)], check=True
     )
     python = folder / "bin" / "python"
-    newest = python_with("newest")
+    newest = find_newest_python()
     dependencies = [Path(sysconfig.get_path("purelib"))]
     if newest is not None:
         dependencies.insert(0, site_packages(newest.parents[1]))

@@ -1,4 +1,4 @@
-"""``identity()`` matches the plain strategy on Ray, with the oldest Flower allowed."""
+"""``identity()`` matches the plain strategy on Ray."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.other_flower import ROOT, python_with
+from tests.other_flower import ROOT
 
 pytestmark = pytest.mark.ci
 
@@ -25,9 +25,8 @@ def test_ten_rounds_on_ray_deviate_by_at_most_a_millionth(tmp_path: Path) -> Non
         "OMP_NUM_THREADS": "1",
         "RAY_USAGE_STATS_ENABLED": "0",
     }
-    python = python_with("oldest") or sys.executable
     done = subprocess.run(
-        [python, "-m", "tests.support.ray_program", str(out)],
+        [sys.executable, "-m", "tests.support.ray_program", str(out)],
         cwd=tmp_path,
         env=environment,
         capture_output=True,

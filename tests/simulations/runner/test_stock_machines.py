@@ -1,4 +1,4 @@
-"""The commands work in a notebook, in a SLURM job, and without ensurepip."""
+"""The commands work in a notebook, in a SLURM job, and with another Python."""
 
 import os
 import shutil
@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from uv import find_uv_bin
 
 from simulations.runner.arguments import read_arguments
 from simulations.runner.local import count_cores, make_socket_folder
@@ -85,21 +86,48 @@ def test_ray_runs_in_a_notebook_on_a_cluster(tmp_path, long_folder):
     assert "\x1b[2K" not in ended.stdout  # a notebook cannot redraw lines
 
 
-@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
-def test_make_names_the_package_if_nothing_can_install(tmp_path: Path):
-    for name in "Makefile", "pyproject.toml", "constraints.txt":
+@pytest.fixture
+def clone(tmp_path):
+    """The files that `make` reads, and a folder `tools` that serves as the PATH."""
+    if not shutil.which("make"):
+        pytest.skip("needs make")
+    for name in "Makefile", "pyproject.toml", "constraints.txt", ".python-version":
         shutil.copy(REPOSITORY / name, tmp_path)
-    for name in "ensurepip", "pip":
-        (tmp_path / f"{name}.py").write_text("raise ImportError")
-    tools = tmp_path / "tools"
-    tools.mkdir()
-    (tools / "python3").symlink_to(Path(sys.executable).resolve())
+    (tmp_path / "tools").mkdir()
+    (tmp_path / "tools" / "cat").symlink_to(shutil.which("cat"))
+    return tmp_path
+
+
+def read_error_of_make(clone, **environment):
     done = subprocess.run(
         [shutil.which("make"), "run"],
-        cwd=tmp_path,
-        env={"PATH": str(tools), "PYTHONPATH": str(tmp_path)},
+        cwd=clone,
+        env={"PATH": str(clone / "tools"), **environment},
         capture_output=True,
         text=True,
     )
     assert done.returncode
-    assert f"apt install python3.{sys.version_info.minor}-venv" in done.stderr
+    return done.stderr
+
+
+def test_make_names_the_package_if_nothing_can_install(clone):
+    for name in "ensurepip", "pip":
+        (clone / f"{name}.py").write_text("raise ImportError")
+    (clone / "tools" / "python3").symlink_to(Path(sys.executable).resolve())
+    error = read_error_of_make(clone, PYTHONPATH=str(clone))
+    assert "apt install python3-pip" in error
+
+
+def test_make_names_the_python_that_uv_cannot_get(clone):
+    (clone / "tools" / "uv").symlink_to(find_uv_bin())
+    (clone / ".venv").mkdir()
+    (clone / ".venv" / "pyvenv.cfg").touch()
+    error = read_error_of_make(
+        clone,
+        UV_NO_CACHE="1",
+        UV_PYTHON_DOWNLOADS="never",
+        UV_PYTHON_INSTALL_DIR=str(clone / "pythons"),
+    )
+    version = (clone / ".python-version").read_text().strip()
+    assert f"expected Python {version}, which uv could neither find" in error
+    assert (clone / ".venv" / "pyvenv.cfg").exists()

@@ -27,7 +27,6 @@ _GUARDED = {
     "flwr.compat.server.grpc_bidi": ("start_grpc_server",),
     "flwr.compat.server.grpc_bidi.grpc_server": ("start_grpc_server",),
     "flwr.server": ("start_server",),
-    "flwr.server.superlink.fleet.grpc_bidi.grpc_server": ("start_grpc_server",),
     "flwr.simulation": ("start_simulation", "run_simulation"),
     "flwr.simulation.legacy_app": ("start_simulation",),
     "flwr.simulation.run_simulation": ("run_simulation", "_run_simulation"),

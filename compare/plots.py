@@ -63,9 +63,10 @@ def _create_panels(results: Measurements, metric: str) -> list[Panel]:
                 points.setdefault(round_, []).append((megabytes, finite))
         if points:
             rounds = np.array(sorted(points))
-            x, y = np.transpose([np.mean(points[r], axis=0) for r in rounds])
-            low = np.array([np.min(points[r], axis=0)[1] for r in rounds])
-            high = np.array([np.max(points[r], axis=0)[1] for r in rounds])
+            seeds = [np.array(points[round_]) for round_ in sorted(points)]
+            x, y = np.array([pairs.mean(axis=0) for pairs in seeds]).T
+            low = np.array([pairs[:, 1].min() for pairs in seeds])
+            high = np.array([pairs[:, 1].max() for pairs in seeds])
             by_round[name] = Curve(rounds, y, spread=(low, high))
             shown = (rounds > 0) & np.isfinite(y)  # a log scale has no zero
             if shown.any():

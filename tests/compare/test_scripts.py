@@ -164,7 +164,7 @@ def test_a_late_crash_of_a_client_is_excused_if_plain_flower_has_it(
         assert not run.late_error
 
 
-def test_the_guard_covers_the_new_place_of_the_grpc_server(tmp_path_factory):
+def test_the_guard_covers_the_grpc_server(tmp_path_factory):
     folder = tmp_path_factory.mktemp("guard")
     package = folder / "flwr/compat/server/grpc_bidi"
     package.mkdir(parents=True)

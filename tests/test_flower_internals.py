@@ -20,7 +20,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import MissingPackageError
 from fl_lowrank.flower import internals, lazy_record
-from fl_lowrank.flower.compatibility import LAST_TESTED, is_older_than
+from fl_lowrank.flower.compatibility import LAST_TESTED
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.incoming import matching
@@ -90,8 +90,6 @@ MAY_USE_INTERNALS = {
     "tests/strategies/nodes/test_simulated.py",
     "tests/scenarios/settings/test_none.py",
 }
-#: The names that the installed Flower should have.
-NAMES = [n for n in PRIVATE_NAMES if n != "TaskIdentity" or not is_older_than((1, 38))]
 
 
 def imported(source: str) -> Iterator[tuple[str, str, int]]:
@@ -106,7 +104,7 @@ def imported(source: str) -> Iterator[tuple[str, str, int]]:
         yield from (f for f in found if f[0].partition(".")[0] == "flwr")
 
 
-@pytest.mark.parametrize("key", NAMES)
+@pytest.mark.parametrize("key", PRIVATE_NAMES)
 def test_private_name_exists_in_flower(key: str) -> None:
     entry = PRIVATE_NAMES[key]
     assert getattr(internals, key) is getattr(import_module(entry.module), entry.name)
@@ -132,7 +130,7 @@ def test_the_last_tested_flower_is_the_pinned_one() -> None:
     assert f"\nflwr=={LAST_TESTED}." in (ROOT / "constraints.txt").read_text("utf-8")
 
 
-@pytest.mark.parametrize("key", NAMES)
+@pytest.mark.parametrize("key", PRIVATE_NAMES)
 @pytest.mark.parametrize("removed", ["name", "module"])
 def test_a_missing_name_falls_back_or_names_the_last_flower(
     key: str, removed: str, monkeypatch: pytest.MonkeyPatch
@@ -177,7 +175,7 @@ print(json.dumps(errors))
 
 @pytest.mark.slow
 def test_clients_and_strategies_import_if_any_one_name_is_missing() -> None:
-    command = [sys.executable, "-c", IMPORTS, *NAMES]
+    command = [sys.executable, "-c", IMPORTS, *PRIVATE_NAMES]
     errors = json.loads(subprocess.check_output(command, cwd=ROOT, text=True))
     assert {"message_to_proto", "Run"} <= errors.keys()
     assert all(f"flwr=={LAST_TESTED}" in text for text in errors.values())

@@ -33,7 +33,7 @@ POSIX_ONLY = {
 
 @pytest.mark.slow
 @pytest.mark.network
-@pytest.mark.parametrize("python", ["3.11", "3.14"])
+@pytest.mark.parametrize("python", ["3.14", "3.15"])
 @pytest.mark.parametrize(
     ("platform", "has_constriction"),
     [
@@ -64,15 +64,15 @@ def test_requirements_resolve_to_wheels(
     assert done.returncode == 0, done.stderr
     names = {Requirement(line).name for line in done.stdout.splitlines()}
     assert {"flwr", "torch", "filelock", "zstandard"} <= names
-    assert ("constriction" in names) == has_constriction
+    assert ("constriction" in names) == (has_constriction and python == "3.14")
 
 
 @pytest.mark.parametrize(
     ("system", "machine", "python"),
     [
-        ("linux", "aarch64", "3.11"),
-        ("linux", "armv7l", "3.11"),
-        ("win32", "ARM64", "3.13"),
+        ("linux", "aarch64", "3.14"),
+        ("linux", "armv7l", "3.14"),
+        ("win32", "ARM64", "3.14"),
         ("linux", "x86_64", "3.15"),
     ],
 )

@@ -1,9 +1,9 @@
 """Cuts the arrays of deployed messages into chunks that a slow link can carry.
 
 Flower sends each chunk of an array in an HTTP request, two requests at a time. With
-TLS, Flower 1.42 gives up on a request after about 30 s: on the uplink by its HTTP
-client's write timeout, and on the downlink because the SuperLink takes the connection
-for idle. Its own chunks of 5 MiB therefore need about 3 Mbit/s.
+TLS, Flower gives up on a request after about 30 s: on the uplink by its HTTP client's
+write timeout, and on the downlink because the SuperLink takes the connection for
+idle. Its own chunks of 5 MiB therefore need about 3 Mbit/s.
 
 Here a chunk has 1/64 of a message's arrays. Every chunk then arrives in time if the
 whole message takes up to about ten minutes, and the number of requests stays small.
@@ -25,7 +25,6 @@ from logging import WARNING
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
 from ..errors import log
-from .compatibility import is_older_than
 from .internals import can_set_chunks, copy_with_chunks, read_largest_chunk
 
 #: The environment variable for Flower's own chunk size. Never assign the constant that
@@ -88,23 +87,11 @@ def cut_into_chunks(messages: Iterable[Message]) -> list[Message]:
     chunk sizes in all of them, so that Flower uploads it only once.
     """
     messages = list(messages)
-    sizes = _choose_chunk_sizes(filter(_may_cut, messages))
+    sizes = _choose_chunk_sizes(messages)
     if not sizes or not can_set_chunks():
         return messages
     cutter = _Cutter(sizes)
-    return [cutter.cut_message(x) if _may_cut(x) else x for x in messages]
-
-
-def _may_cut(message: Message) -> bool:
-    """Return whether the installed Flower delivers the message in small chunks.
-
-    A SuperNode of Flower 1.33 to 1.35 uploads a chunk once for each array that has it.
-    The SuperLink refuses the repetition, and the reply is lost. Small chunks make that
-    likely: two arrays only need to agree in one place.
-    """
-    is_reply = bool(message.metadata.reply_to_message_id)
-    repeats_chunks = not is_older_than((1, 33)) and is_older_than((1, 36))
-    return not (is_reply and repeats_chunks)
+    return [cutter.cut_message(message) for message in messages]
 
 
 def _choose_chunk_sizes(messages: Iterable[Message]) -> dict[int, int]:

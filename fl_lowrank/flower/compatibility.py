@@ -5,7 +5,6 @@ can stand in, the caller logs `warn_missing` and continues. Otherwise the caller
 `missing_error`. Both name the last Flower release that is known to work.
 """
 
-import re
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
@@ -17,7 +16,7 @@ import flwr
 from ..errors import MissingPackageError, log
 
 #: The newest Flower release that the test suite runs with, see ``constraints.txt``.
-LAST_TESTED = "1.42"
+LAST_TESTED = "1.47"
 
 
 @cache  # one warning for each name in a process
@@ -37,12 +36,6 @@ def _describe(name: str, effect: str) -> str:
         f"not have it. {effect}. Upgrade fl-lowrank, or install the last Flower that "
         f'is known to work: pip install "flwr=={LAST_TESTED}.*"'
     )
-
-
-def is_older_than(version: tuple[int, int]) -> bool:
-    """Return whether the installed Flower is older than ``(major, minor)``."""
-    installed = tuple(map(int, re.findall(r"\d+", flwr.__version__)[:2]))
-    return bool(installed) and installed < version
 
 
 @dataclass(frozen=True)

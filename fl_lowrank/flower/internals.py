@@ -14,14 +14,14 @@ from copy import copy
 from functools import cache
 from importlib.metadata import distributions
 from pathlib import Path
-from types import FrameType, SimpleNamespace
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from flwr.app import Array, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from ..errors import log
-from .compatibility import PrivateName, is_older_than, missing_error, warn_missing
+from .compatibility import PrivateName, missing_error, warn_missing
 
 if TYPE_CHECKING:
     from flwr.app.message.arraychunk import ArrayChunk
@@ -117,8 +117,6 @@ PRIVATE_NAMES = {
 }
 
 if not TYPE_CHECKING:
-    if is_older_than((1, 38)):  # the grid sets a message's run and sender
-        TaskIdentity = SimpleNamespace()
 
     def __getattr__(name: str) -> Any:
         """Import one of `PRIVATE_NAMES` on first use."""
@@ -154,8 +152,8 @@ class ErrorCode:
     CLIENT_APP_CRASHED = 8
 
 
-#: Module of ``HttpGrid``, the grid of a deployed ServerApp from Flower 1.35 on. It is
-#: only named here, because importing it takes seconds.
+#: Module of ``HttpGrid``, the grid of a deployed ServerApp. It is only named here,
+#: because importing it takes seconds.
 HTTP_GRID_MODULE = "flwr.superlink.grid.http_grid"
 
 #: The programs that a SuperLink and a SuperNode start for an app.
@@ -286,8 +284,7 @@ def is_http_grid_method(grid: object, name: str) -> bool:
     module, qualname = (getattr(method, a, "") for a in ("__module__", "__qualname__"))
     if (module, qualname) == (HTTP_GRID_MODULE, f"HttpGrid.{name}"):
         return True
-    is_unknown = str(module).startswith("flwr.") and not qualname.startswith("Grpc")
-    if is_unknown and is_deployed():
+    if str(module).startswith("flwr.") and is_deployed():
         effect = (
             "The server waits for replies as Flower does: a slow upload delays other "
             "replies, and a lost reply delays the run until the timeout"

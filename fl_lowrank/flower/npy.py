@@ -57,8 +57,6 @@ def parse_header(head: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
         if version == (1, 0):
             return npy.read_array_header_1_0(file)
         return npy.read_array_header_2_0(file)
-    except SystemError:  # Python 3.11's parser can fail if another thread uses it too
-        return parse_header(head)
     except Exception as error:  # Python's parser raises even MemoryError
         msg = f"a tensor has a damaged .npy header: {error!r:.200}"
         raise WireError(msg) from error

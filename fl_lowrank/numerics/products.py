@@ -45,11 +45,7 @@ def product_dtype(x: Tensor) -> torch.dtype:
     if x.dtype != torch.float32 or x.device.type not in _BACKENDS:
         return x.dtype
     backend = getattr(torch.backends, _BACKENDS[x.device.type])
-    precision = getattr(getattr(backend, "matmul", None), "fp32_precision", None)
-    if precision is None:  # older PyTorch has one setting for all devices
-        keeps = torch.get_float32_matmul_precision() == "highest"
-    else:
-        keeps = precision in ("none", "ieee")
+    keeps = backend.matmul.fp32_precision in ("none", "ieee")
     return x.dtype if keeps else torch.float64
 
 

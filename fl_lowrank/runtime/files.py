@@ -89,7 +89,7 @@ def describe_write_error(
 
 @contextmanager
 def temporary_folder(parent: Path, prefix: str) -> Iterator[Path]:
-    """Create a folder for the length of a block; see `name_temporary_file`."""
+    """Create a folder for the length of a block."""
     folder = parent / f"{prefix}{secrets.token_hex(8)}"
     folder.mkdir()
     try:
@@ -99,11 +99,7 @@ def temporary_folder(parent: Path, prefix: str) -> Iterator[Path]:
 
 
 def name_temporary_file(path: Path) -> Path:
-    """Return a random path next to ``path``, which `remove_leftovers` recognizes.
-
-    On Windows with Python 3.11 and 3.12, ``tempfile`` retries for hours if the folder
-    is not writable (CPython issue 66305), so the library tries only this one name.
-    """
+    """Return a random path next to ``path``, which `remove_leftovers` recognizes."""
     return path.parent / f"{_prefix_of(path.name)}{secrets.token_hex(8)}{TEMPORARY}"
 
 

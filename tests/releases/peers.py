@@ -142,7 +142,6 @@ def unpack_commit(commit: str, folder: Path) -> None:
         )
     archive = subprocess.check_output([*git, "archive", commit, *PACKAGES])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from 3.11.4
         tar.extractall(folder)
 
 

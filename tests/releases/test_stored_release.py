@@ -94,7 +94,6 @@ def test_only_changes_that_break_a_call_are_found(today, changes):
 def unpack(run, folder):
     """Return the folder of a stored run, and the release's own final model."""
     with tarfile.open(store.ARCHIVE) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # from 3.11.4
         tar.extractall(folder)
     with np.load(folder / run / store.FINAL_MODEL) as expected:
         return folder / run, dict(expected)

@@ -6,7 +6,6 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 
-import flwr
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
@@ -221,23 +220,11 @@ def test_an_invalid_chunk_size_is_ignored_with_one_warning(text, monkeypatch, ca
     assert caplog.text.count(f"{CHUNK_VARIABLE}, found {text!r}") == 1
 
 
-@pytest.mark.parametrize("variable", [None, str(256 * KIB)])
-@pytest.mark.parametrize(
-    ("version", "reply_chunk"),
-    [("1.32.1", 256), ("1.33.0", 300), ("1.35.2", 300), ("1.36.0", 256)],
-)
-def test_replies_are_not_cut_if_flower_would_upload_a_shared_chunk_twice(
-    version, reply_chunk, variable, monkeypatch
-):
+def test_a_reply_is_cut_like_a_request():
     request = create_message(record_of(draw_array(300 * KIB)))
     internals.set_metadata(request, message_id="request")
     reply = Message(request.content, reply_to=request)
-    monkeypatch.setattr(flwr, "__version__", version)
-    if variable is not None:
-        monkeypatch.setenv(CHUNK_VARIABLE, variable)
-    cut_request, cut_reply = cut_into_chunks([request, reply])
-    assert find_largest(cut_request) == 256 * KIB
-    assert find_largest(cut_reply) == reply_chunk * KIB
+    assert list(map(find_largest, cut_into_chunks([request, reply]))) == [256 * KIB] * 2
 
 
 @pytest.mark.parametrize("name", ["ArrayChunk", "_former_cache"])

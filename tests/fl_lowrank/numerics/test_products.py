@@ -1,7 +1,6 @@
 """Tests that results stay accurate if the user lowers PyTorch's matmul precision."""
 
 from collections.abc import Iterator
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -67,10 +66,6 @@ def test_sums_are_accurate_with_reduced_matmul_precision(device: str) -> None:
     torch.testing.assert_close(total, 0.75 * x, rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.skipif(
-    not hasattr(torch.backends.mkldnn, "matmul"),
-    reason="this PyTorch has one setting for all devices",
-)
 def test_matmul_precision_setting_is_read_but_not_changed() -> None:
     x = torch.ones(2, 2)
     backend = torch.backends.mkldnn.matmul
@@ -85,15 +80,6 @@ def test_matmul_precision_setting_is_read_but_not_changed() -> None:
         backend.fp32_precision = "none"
     assert product_dtype(x) == torch.float32
     assert product_dtype(x.bfloat16()) == torch.bfloat16
-
-
-@pytest.mark.parametrize(("precision", "wide"), [("highest", False), ("high", True)])
-def test_older_torch_uses_the_global_precision_setting(
-    precision: str, wide: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(torch.backends, "mkldnn", SimpleNamespace())
-    monkeypatch.setattr(torch, "get_float32_matmul_precision", lambda: precision)
-    assert (product_dtype(torch.ones(1)) == torch.float64) == wide
 
 
 @pytest.mark.parametrize("count", [1, 8, 700])

@@ -1,7 +1,6 @@
 """Tests for the hook with unused parameters, static graphs and copied models."""
 
 import copy
-import inspect
 import io
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -24,10 +23,6 @@ HEADS, SHAPE = 3, (40, 50)
 TOPK = "topk(fraction=0.05)"
 UNUSED = {"find_unused_parameters": True}
 SKIPPING = {"skip_all_reduce_unused_params": True}
-needs_skipping = pytest.mark.skipif(
-    not SKIPPING.keys() <= inspect.signature(DistributedDataParallel).parameters.keys(),
-    reason="this PyTorch cannot skip buckets",
-)
 Gradients = list[Tensor | None]
 
 
@@ -117,7 +112,6 @@ def test_no_gradient_of_an_idle_parameter_is_lost(
     torch.testing.assert_close(lost, torch.zeros_like(lost))
 
 
-@needs_skipping
 def test_no_gradient_of_a_skipped_bucket_is_lost(processes: Processes) -> None:
     heads = [[step % HEADS] * COUNT for step in range(8)]
     lost = sum(processes.run(measure_lost_gradients, heads, "", SKIPPING))
@@ -171,10 +165,10 @@ def train_like_plain_ddp(
         ([0, 1, 2], {"static_graph": True}),
         ([1, 2], {"static_graph": True}),
         ([1, 2], {"static_graph": True} | UNUSED),
-        pytest.param([1, 2], UNUSED | SKIPPING, marks=needs_skipping),
-        pytest.param([0, 1], UNUSED | SKIPPING, marks=needs_skipping),
-        pytest.param([1, 2], {"static_graph": True} | SKIPPING, marks=needs_skipping),
-        pytest.param([0, 1, 2], SKIPPING, marks=needs_skipping),
+        ([1, 2], UNUSED | SKIPPING),
+        ([0, 1], UNUSED | SKIPPING),
+        ([1, 2], {"static_graph": True} | SKIPPING),
+        ([0, 1, 2], SKIPPING),
     ],
     ids=str,
 )
@@ -204,7 +198,6 @@ def skip_different_buckets(rank: int) -> str:
     return str(caught.value)
 
 
-@needs_skipping
 def test_processes_must_skip_the_same_buckets(processes: Processes) -> None:
     for message in processes.run(skip_different_buckets):
         assert "omit skip_all_reduce_unused_params=True" in message

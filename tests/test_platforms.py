@@ -63,7 +63,7 @@ def test_requirements_resolve_to_wheels(
         pytest.skip("the package index is unreachable")
     assert done.returncode == 0, done.stderr
     names = {Requirement(line).name for line in done.stdout.splitlines()}
-    assert {"flwr", "torch", "filelock", "zstandard"} <= names
+    assert {"flwr", "torch", "filelock", "zlib-ng"} <= names
     assert ("constriction" in names) == (has_constriction and python == "3.14")
 
 

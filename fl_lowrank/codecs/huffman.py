@@ -1,19 +1,23 @@
-"""Fast Huffman coding of bytes; the only module that uses zstandard.
+"""Fast Huffman coding of bytes; the only module that uses Zstandard.
 
 Only the literal coding of the Zstandard format (RFC 8878) is needed. Match finding is
 reduced to a hash table of 64 entries and a minimum match of seven bytes, because random
 data has almost no matches, and each would cost more than it saves.
 """
 
+from compression import zstd
+
 import numpy as np
-import zstandard
 from numpy.typing import NDArray
 
 from ..errors import WireError
 
-_PARAMETERS = zstandard.ZstdCompressionParameters(
-    strategy=zstandard.STRATEGY_FAST, min_match=7, hash_log=6, window_log=17
-)
+_OPTIONS: dict[int, int] = {
+    zstd.CompressionParameter.strategy: zstd.Strategy.fast,
+    zstd.CompressionParameter.min_match: 7,
+    zstd.CompressionParameter.hash_log: 6,
+    zstd.CompressionParameter.window_log: 17,
+}
 
 
 def huffman_encode(values: NDArray[np.uint8]) -> bytes:
@@ -29,8 +33,7 @@ def huffman_encode(values: NDArray[np.uint8]) -> bytes:
     bytes
         One Zstandard frame, which records the number of values.
     """
-    coder = zstandard.ZstdCompressor(compression_params=_PARAMETERS)
-    return coder.compress(values.data)
+    return zstd.compress(values.data, options=_OPTIONS)
 
 
 def huffman_decode(data: bytes, count: int) -> NDArray[np.uint8]:
@@ -53,18 +56,22 @@ def huffman_decode(data: bytes, count: int) -> NDArray[np.uint8]:
     WireError
         If the bytes are not exactly one frame of ``count`` values.
     """
+    decoder = zstd.ZstdDecompressor()
     try:
-        # Check the declared size first: the decompressor allocates it before reading.
-        claimed = zstandard.frame_content_size(data)
+        claimed = zstd.get_frame_info(data).decompressed_size
         if claimed != count:
-            raise WireError(
-                f"huffman_decode: expected a frame of {count} bytes, found one of "
-                f"{claimed}; the data are corrupted"
-            )
-        found = zstandard.ZstdDecompressor().decompress(data, allow_extra_data=False)
-    except zstandard.ZstdError as error:
-        raise WireError(
-            f"huffman_decode: expected a frame of {count} bytes, found none "
-            f"({error}); the data are corrupted or have the wrong length"
-        ) from error
+            raise _create_error(count, f"one of {claimed or 'unknown size'}")
+        # One byte more lets the decoder reach the frame's end, but no further.
+        found = decoder.decompress(data, max_length=count + 1)
+    except zstd.ZstdError as error:
+        raise _create_error(count, f"none ({error})") from error
+    if not decoder.eof or decoder.unused_data or len(found) != count:
+        raise _create_error(count, "one that ends before or after the data")
     return np.frombuffer(found, dtype=np.uint8)
+
+
+def _create_error(count: int, found: str) -> WireError:
+    return WireError(
+        f"huffman_decode: expected a frame of {count} bytes, found {found}; the data "
+        "are corrupted or have the wrong length"
+    )

@@ -17,8 +17,14 @@ def test_values_return_and_take_at_most_a_bit_above_their_entropy():
 
 @pytest.mark.parametrize(
     ("data", "count"),
-    [(FRAME, 999), (FRAME, 1001), (FRAME[:-1], 1000), (FRAME + b"\0", 1000), (b"", 1)],
-    ids=["more values", "fewer values", "cut", "extended", "empty"],
+    [
+        pytest.param(FRAME, 999, id="more values"),
+        pytest.param(FRAME, 1001, id="fewer values"),
+        pytest.param(FRAME[:-1], 1000, id="cut"),
+        pytest.param(FRAME + b"\0", 1000, id="extended"),
+        pytest.param(FRAME + FRAME, 1000, id="two frames"),
+        pytest.param(b"", 1, id="empty"),
+    ],
 )
 def test_any_other_length_is_rejected(data, count):
     with pytest.raises(WireError, match=f"expected a frame of {count} bytes"):

@@ -140,7 +140,7 @@ def test_squared_norm_handles_float64_overflow(last: int, norm: float) -> None:
 
 
 VALUES = [0, 1, 1, 0, 2, 1, 0, 0, 300, 1, 0, -5] * 6
-#: Stored encodings. Another version of zstandard may write different bytes.
+#: Stored encodings. Another version of libzstd may write different bytes.
 PINNED = {
     (3, 0): "43000309040c030486611886010f42090700996201308380000080aa12"
     "0028b52ffd200f79000026551f3f6f730c5dbe5b662526551b",

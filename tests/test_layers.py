@@ -41,6 +41,7 @@ PACKAGES: dict[str, set[str]] = {
         *("flwr_datasets", "datasets", "torch", "torchvision", "numpy", "sklearn"),
         *("scipy", "matplotlib", "networkx", "rich", "psutil", "PIL"),
         *("joblib", "pandas", "ray", "charset_normalizer", "pooch"),
+        *("requests", "tqdm"),
     },
 }
 

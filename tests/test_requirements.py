@@ -89,7 +89,8 @@ def test_simulations_declare_what_they_import() -> None:
     found = {canonicalize_name(distributions[name][0]) for name in others}
     # scikit-learn is built on scipy, and flwr[simulation] pins Ray where it has wheels.
     assert found - declared() - {"ray", "scipy"} <= declared("simulations")
-    own = others - {"ray", "scipy", "flwr", "torch", "numpy"}
+    # requests and tqdm come with datasets.
+    own = others - {"ray", "scipy", "flwr", "torch", "numpy", "requests", "tqdm"}
     assert own == set(simulations.PACKAGES)
 
 

@@ -1,23 +1,17 @@
 """Download the files of datasets, and check them before they enter the cache."""
 
 import os
-import ssl
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
-from urllib.parse import urljoin, urlsplit
 
 from fl_lowrank.runtime.files import temporary_folder
 
 from ..errors import SimulationError
 
-#: How long a server may send nothing. A slow download may take any time.
-_TIMEOUT_SECONDS = 30.0
 _NUM_RETRIES = 3
-_CHUNK_BYTES = 2**16
 _MAX_REASON_LENGTH = 300
 
 
@@ -85,32 +79,15 @@ def _download_from(address: str, file: RemoteFile, path: Path) -> None:
 
 def _transfer(file: RemoteFile, address: str, output: str, _: object) -> None:
     """Make one attempt for pooch, which tries again after a `ValueError`."""
-    import pooch
+    from .transfer import save_response  # imports requests, which is slow too
 
     os.remove(output)  # pooch has made it private, but users may share a cache
-    pooch.HTTPDownloader(
-        progressbar=True,
-        chunk_size=_CHUNK_BYTES,
-        timeout=_TIMEOUT_SECONDS,
-        headers={"User-Agent": "fl-lowrank", "Accept-Encoding": "identity"},
-        hooks={"response": _refuse_insecure_redirect},
-        verify=ssl.get_default_verify_paths().cafile or True,  # heeds SSL_CERT_FILE
-    )(address, output, None)
+    save_response(address, Path(output))
     if file.check is not None:
         try:
             file.check(Path(output))
         except SimulationError as error:
             raise ValueError(str(error)) from error
-
-
-def _refuse_insecure_redirect(response: Any, **_: object) -> None:
-    """Allow a redirect only to HTTPS, or from HTTP to HTTP."""
-    if response.is_redirect:
-        target = urljoin(response.url, response.headers["Location"])
-        if urlsplit(target).scheme not in ("https", urlsplit(response.url).scheme):
-            response.close()
-            msg = f"expected a redirect to HTTPS, found one to {target}"
-            raise SimulationError(msg)
 
 
 def _describe_failure(error: Exception) -> str:

@@ -166,7 +166,7 @@ def test_a_failed_download_leaves_nothing_and_says_what_to_do(name, fault, serve
 
 
 def test_a_stalled_download_times_out(server, monkeypatch):
-    monkeypatch.setattr(download, "_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr("simulations.data.transfer._TIMEOUT_SECONDS", 0.02)
     server.fault = "stalled"
     with pytest.raises(SimulationError, match="timed out"):
         DATASETS["a9a"]()

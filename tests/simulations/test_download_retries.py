@@ -1,11 +1,14 @@
 """Interrupted, repeated and redirected downloads, from a server on this machine."""
 
+import gzip
 import hashlib
 import os
 import random
+import shutil
 import socket
 import ssl
 import subprocess
+import sys
 import threading
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -14,6 +17,7 @@ from itertools import chain, repeat
 from types import SimpleNamespace
 
 import pytest
+import requests
 
 from simulations.data.download import RemoteFile, download_file
 from simulations.errors import SimulationError
@@ -165,7 +169,7 @@ def test_a_failed_download_starts_again(name, check, download):
 
 @pytest.mark.ci
 def test_a_download_starts_again_after_a_timeout(download, monkeypatch):
-    monkeypatch.setattr("simulations.data.download._TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr("simulations.data.transfer._TIMEOUT_SECONDS", 1.0)
     defaults = []
 
     def finish(handler):
@@ -182,13 +186,15 @@ def test_a_download_starts_again_after_a_timeout(download, monkeypatch):
     ("reply", "num_requests", "reason"),
     [
         (fail(503), 4, "503"),
-        (fail(404), 4, "404"),
+        (fail(408), 4, "408"),
+        (fail(404), 1, "404"),
+        (fail(403), 1, "403"),
         (CUT, 4, "1000 bytes read, 199000 more expected"),
         (answer(content=b"page"), 4, "MD5 hash .* does not match"),
         (redirect("ftp://127.0.0.1/file"), 1, "expected a redirect to HTTPS"),
     ],
 )
-def test_a_download_fails_after_three_retries(reply, num_requests, reason, download):
+def test_only_temporary_failures_are_retried(reply, num_requests, reason, download):
     with serve(reply) as server, pytest.raises(SimulationError, match=reason):
         download(server.address)
     assert server.num_requests == num_requests
@@ -201,12 +207,29 @@ def test_the_mirror_after_an_unreachable_one_is_used(download):
     assert server.num_requests == 1
 
 
-def test_progress_is_shown_on_stderr(download, capsys):
+def test_an_archive_that_is_labelled_as_encoded_stays_an_archive(tmp_path):
+    archive = gzip.compress(CONTENT)
+    with serve(answer(content=archive, headers={"Content-Encoding": "gzip"})) as server:
+        file = RemoteFile([server.address], hashlib.md5(archive).hexdigest())
+        download_file(file, tmp_path)
+    assert (tmp_path / "file").read_bytes() == archive
+
+
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_only_a_terminal_shows_progress(is_terminal, download, capsys, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
     with serve(send) as server:
         download(server.address)
     shown = capsys.readouterr()
     assert not shown.out
-    assert "200k/200k" in shown.err
+    assert ("200k/200k" in shown.err) == ("\r" in shown.err) == is_terminal
+
+
+def test_a_download_needs_no_stderr(download, monkeypatch):
+    monkeypatch.setattr(sys, "stderr", None)
+    with serve(CUT, send) as server:
+        download(server.address)
+    assert server.num_requests == 2
 
 
 @posix_only("Windows has no umask")
@@ -241,6 +264,25 @@ def test_a_redirect_may_add_encryption_but_not_remove_it(download, trusted):
         serve(redirect(secure.address)) as plain,
     ):
         download(plain.address)
+
+
+@needs_openssl
+@pytest.mark.parametrize("variable", ["SSL_CERT_DIR", "SSL_CERT_FILE"])
+def test_either_variable_can_name_the_certificate(
+    variable, download, certificate, tmp_path_factory, monkeypatch
+):
+    folder = tmp_path_factory.mktemp("trusted")
+    monkeypatch.setenv("SSL_CERT_DIR", str(folder))
+    monkeypatch.setenv("SSL_CERT_FILE", requests.certs.where())
+    if variable == "SSL_CERT_FILE":
+        monkeypatch.setenv(variable, str(certificate))
+    else:
+        command = ["openssl", "x509", "-noout", "-hash", "-in", certificate]
+        name = subprocess.check_output(command, text=True).strip()
+        shutil.copy(certificate, folder / f"{name}.0")
+    with serve(send, certificate=certificate) as server:
+        download(server.address)
+    assert server.num_requests == 1
 
 
 @needs_openssl

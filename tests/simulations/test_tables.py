@@ -79,6 +79,25 @@ def test_symbols_do_not_change_the_encoding(cell, encoding):
     assert set(data.classes.names) == {cell, "b"}
 
 
+@pytest.mark.parametrize(
+    ("encoding", "towns"),
+    [
+        ("cp1250", ["Šťáhlavy", "Šáhlavy", "Plzeň"]),
+        ("cp932", ["東京", "サッポロ", "横浜"]),
+        ("cp850", ["München", "Köln", "Münden"]),
+        ("mac_roman", ["Genève", "Besançon", "Orléans"]),
+    ],
+)
+def test_another_code_page_is_read_and_the_assumed_one_is_named(encoding, towns):
+    text = format_table(30, town=towns)
+    data, plain = read(text.encode(encoding)), read(text)
+    assert data.sample_shape == plain.sample_shape == (4,)
+    assert torch.equal(data.train_x[:, 0], plain.train_x[:, 0])
+    assert torch.equal(data.train_y, plain.train_y)
+    assert "encoding assumed to be cp1252" in " ".join(data.notes)
+    assert "encoding" not in " ".join(plain.notes + read(format_table()).notes)
+
+
 def test_a_row_may_omit_its_last_empty_cells():
     data = read("y,a,b\n" + "u,1,2\nv,3\n" * 5)
     assert [column["mean"] for column in data.columns] == [2, 2]
@@ -270,7 +289,8 @@ def test_the_named_column_has_the_labels(name):
         ("a,label\n", "only the header"),
         ("a label\n1 2\n", "one column, 'a label'"),
         (b"PK\x03\x04\x00\x00", "workbook"),
-        (b"PK\x03\x04\x81\x8d", "workbook"),
+        (b"PK\x03\x04\x14\x00\x81\x8d", "workbook"),
+        (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1\x00\x00", "workbook"),
         ("a,b\n1,y\n2,n\n", r"none among .*: 'a', 'b'\. .*--dataset t\.csv:b\.$"),
         (format_table(Class=[1, 2]), r"found 2 among .*t\.csv:Class"),
         (format_table(Label=[1, 2]), "Rename one"),

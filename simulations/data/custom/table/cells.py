@@ -17,6 +17,10 @@ from ....errors import SimulationError
 BLANKS = " \t\r\n\v\f\xa0\u2009\u200b\u202f\u3000\ufeff"
 #: Joins the cells of a chunk. A file that contains this character is refused.
 JOINER = "\0"
+#: The encoding that is assumed for a file that is neither UTF-8 nor UTF-16.
+CODE_PAGE = "cp1252"
+#: An encoding in which all bytes are valid.
+_ANY_BYTES = "latin_1"
 _MAX_QUOTED = 40
 #: Undoes the quotation marks and dashes of a spreadsheet's automatic correction.
 _PLAIN_PUNCTUATION = str.maketrans("\u2018\u2019\u201c\u201d\u2013\u2014", "''\"\"--")
@@ -80,22 +84,28 @@ def join_items(items: Sequence[str], limit: int) -> str:
 
 
 def open_text(path: Path) -> TextIO:
-    """Open a file in its encoding, or raise if the file is not text."""
+    """Open a file as UTF-8, UTF-16 or else cp1252, or raise if it is not text.
+
+    A few cells do not tell code pages apart. Read as cp1252, the other code pages give
+    the same numbers and ASCII text, and other letters for the rest.
+    """
     matches = charset_normalizer.from_path(
         path,
-        cp_isolation=["utf_8", "utf_16", "cp1252"],
+        cp_isolation=["utf_8", "utf_16", _ANY_BYTES],
         threshold=math.inf,  # symbols such as "€" are no sign of a wrong encoding
         preemptive_behaviour=False,  # nor is a cell that names an encoding
     )
-    # The library's `best()` would take UTF-8 with many symbols for cp1252.
-    match = min(matches, key=lambda x: x.encoding == "cp1252", default=None)
+    # The library's `best()` would take UTF-8 with many symbols for a code page.
+    match = min(matches, key=lambda x: x.encoding == _ANY_BYTES, default=None)
     if match is None or JOINER in str(match):
         raise SimulationError(
-            "expected text in UTF-8, cp1252, or UTF-16 with a byte order mark, found "
-            "other bytes, as in a workbook or an archive; save the table as CSV in "
-            "UTF-8."
+            "expected text in UTF-8, a code page, or UTF-16 with a byte order mark, "
+            "found other bytes, as in a workbook or an archive; save the table as CSV "
+            "in UTF-8."
         )
-    return path.open(encoding=match.encoding)
+    encoding = CODE_PAGE if match.encoding == _ANY_BYTES else match.encoding
+    # cp1252 leaves five bytes undefined. As escapes, they still tell cells apart.
+    return path.open(encoding=encoding, errors="backslashreplace")
 
 
 def iterate_rows(file: TextIO, separator: str) -> Iterator[Row]:

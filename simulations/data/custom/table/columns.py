@@ -10,6 +10,7 @@ from pathlib import Path
 from ....errors import SimulationError
 from .cells import (
     BLANKS,
+    CODE_PAGE,
     JOINER,
     Column,
     Row,
@@ -37,7 +38,7 @@ class Sheet:
     num_copies : int
         How many samples equal the first row; 0 if that row is the header.
     remarks : list of str
-        Whether the header is absent, and which rows were skipped.
+        Whether the header is absent, which rows were skipped, and an assumed encoding.
     """
 
     columns: list[Column]
@@ -75,6 +76,8 @@ def read_sheet(path: Path, label_names: Collection[str]) -> Sheet:
     for kind, count in skipped.items():
         if count:
             remarks.append(f"{count:,} {kind}{'s' if count > 1 else ''} skipped")
+    if file.encoding == CODE_PAGE:
+        remarks.append(f"encoding assumed to be {CODE_PAGE}")
     return Sheet(
         [column for column in columns if column.find_first_cell()],
         lines,

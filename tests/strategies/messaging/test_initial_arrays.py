@@ -106,6 +106,16 @@ def test_initial_model_is_not_sent_to_clients_that_have_it() -> None:
     assert sent.given[0][1]["phases"].dtype == np.complex64
 
 
+def test_the_annotations_of_the_function_are_not_evaluated() -> None:
+    def load(context: OnlyForTypeCheckers) -> ArrayRecord:  # noqa: F821
+        assert isinstance(context, Context)
+        return pretrained()
+
+    federation = Federation(load)
+    federation.train(rounds=1)
+    assert max(size for _, size, _ in federation.sent[:NUM_NODES]) < 400
+
+
 def test_initial_arrays_can_be_replaced_after_a_run() -> None:
     first, second = pretrained(1), pretrained(2)
     mod = CompressionMod(initial_arrays=first)

@@ -119,8 +119,12 @@ def test_private_imports_have_a_fallback_or_an_error() -> None:
 
 def test_protocol_constants_equal_flowers() -> None:
     constants = import_module("flwr.common.constant")
-    for name in filter(str.isupper, vars(internals.ErrorCode)):
-        assert getattr(constants.ErrorCode, name) == getattr(internals.ErrorCode, name)
+    ours, flowers = (
+        {name: code for name, code in vars(codes).items() if name.isupper()}
+        for codes in (internals.ErrorCode, constants.ErrorCode)
+    )
+    assert flowers.items() <= ours.items()
+    assert len(set(ours.values())) == len(ours)
     assert constants.SUPERLINK_NODE_ID == internals.SUPERLINK_NODE_ID
     system = import_module("flwr.supercore.constant").SYSTEM_MESSAGE_TYPE
     assert system == internals.SYSTEM_MESSAGE_TYPE

@@ -139,11 +139,12 @@ SYSTEM_MESSAGE_TYPE = "system"
 
 
 class ErrorCode:
-    """The codes of Flower's error replies."""
+    """The codes of Flower's error replies, and one for a request without a reply."""
 
     UNKNOWN = 0
     LOAD_CLIENT_APP_EXCEPTION = 1
     CLIENT_APP_RAISED_EXCEPTION = 2
+    #: Only fl-lowrank creates this error; Flower leaves the number unused.
     MESSAGE_UNAVAILABLE = 3
     REPLY_MESSAGE_UNAVAILABLE = 4
     NODE_UNAVAILABLE = 5

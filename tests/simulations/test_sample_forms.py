@@ -79,7 +79,7 @@ def test_tensors_keep_their_axes_dtype_and_values(x, define, tmp_path):
     assert decide_task(settings).spec.form == "unchanged"
     batches.clear()
     train_over_loopback(2, replace(settings, samples="unchanged"))
-    dtype = torch.int32 if x.dtype == torch.uint16 else x.dtype  # for PyTorch 2.6
+    dtype = torch.int32 if x.dtype == torch.uint16 else x.dtype  # for PyTorch 2.9
     assert {batch.dtype for batch in batches} == {dtype}
     assert max(map(len, batches)) == 8
     rows = x.tolist()

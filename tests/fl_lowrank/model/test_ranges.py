@@ -18,7 +18,10 @@ WEIGHTS = np.random.default_rng(0).normal(size=(300, 100)).astype(np.float32)
         (WEIGHTS, UNBOUNDED),
         (np.abs(WEIGHTS) + 0.1, UNBOUNDED),  # positive by chance, not clamped
         (WEIGHTS.clip(0.0), (0.0, math.inf)),
-        (np.append(np.abs(WEIGHTS), 0.0), (0.0, math.inf)),  # a single zero is enough
+        (
+            np.append(np.abs(WEIGHTS), np.zeros(1)),
+            (0.0, math.inf),
+        ),  # a single zero is enough
         (WEIGHTS.clip(-0.5, 1.0), (-0.5, 1.0)),
         (-WEIGHTS.clip(0.0), (-math.inf, 0.0)),
         (np.zeros(5), (0.0, 0.0)),

@@ -11,6 +11,7 @@ import importlib
 import inspect
 import json
 import pkgutil
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache
@@ -133,11 +134,11 @@ def resolve_policy(setup: Setup | None) -> Policy:
     settings = Compressed(strategy, **setup.arguments)._run_settings
     if setup.is_small_float64:
         settings = derive_small_settings(settings)
-    parameters = inspect.signature(Compressed.__init__).parameters.values()
+    signature = inspect.signature(Compressed.__init__, annotation_format=Format.STRING)
     policy = {
         "Compressed": {
             p.name: p.default
-            for p in parameters
+            for p in signature.parameters.values()
             if p.default is not p.empty and p.name not in setup.arguments
         },
         "fl_lowrank.model.shards": {"shard_bytes": shard_bytes()},

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -97,7 +98,8 @@ def entries(function: Callable[..., Any], heading: str) -> Iterator[Entry]:
 
 def parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     """Return the parameters of a function, or of a class's ``__init__``."""
-    return inspect.signature(vars(function).get("__init__", function)).parameters
+    function = vars(function).get("__init__", function)
+    return inspect.signature(function, annotation_format=Format.STRING).parameters
 
 
 def _sections(function: Callable[..., Any]) -> dict[str, str]:

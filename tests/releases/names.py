@@ -8,6 +8,7 @@ import dataclasses
 import inspect
 import pkgutil
 import re
+from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
@@ -34,7 +35,7 @@ def describe_signature(value: object) -> Signature:
     if not callable(value):
         return None
     try:
-        signature = inspect.signature(value)
+        signature = inspect.signature(value, annotation_format=Format.FORWARDREF)
     except ValueError:  # a class with a built-in constructor
         return None
     words, previous = [], None

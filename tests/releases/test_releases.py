@@ -28,6 +28,7 @@ RELEASES = (
     "081dfb6",
     "bf2461b",
     "fe46292",
+    "874d9c6",
 )
 SHARD_BYTES = 50_000
 #: The commit, the API and the size of a shard, if it is not the default.

@@ -16,35 +16,7 @@ from tests.releases import names, store
 from tests.releases.app import NUM_CLIENTS, distance
 
 #: The changes since the stored release that the changelog announces.
-ANNOUNCED = {
-    *(
-        f"fl_lowrank:{x} is gone"
-        for x in ("allocate", "bounds", "envelope", "importance")
-    ),
-    *(f"fl_lowrank:pack: {x} is gone" for x in ("classed", "packed")),
-    *(
-        f"fl_lowrank:ModelCodec: {x} is gone"
-        for x in ("classed", "packed", "reads", "share")
-    ),
-    *(
-        f"fl_lowrank:ModelCodec.{x} is gone"
-        for x in (
-            *("apart", "common", "fitted", "foresee", "share", "size_factor", "step"),
-            *("told", "without_shared_step"),
-        )
-    ),
-    *(
-        f"fl_lowrank.strategies:{strategy}.{x} is gone"
-        for strategy in ("AsynchronousGossip", "Consensus", "Gossip")
-        for x in ("room", "survey")
-    ),
-    *(
-        f"fl_lowrank.strategies:{wrapper}: the default of {x}"
-        for wrapper in ("Compressed", "CompressedGrid")
-        for x in ("max_norm was 1000.0, and is inf", "replays was 'auto', and is False")
-    ),
-    "fl_lowrank.strategies:Moments.for_old_clients is gone",
-}
+ANNOUNCED = set()
 
 
 def list_changes(released):

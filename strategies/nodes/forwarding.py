@@ -26,7 +26,7 @@ class ForwardingGrid(GridWrapper):
         """Return the IDs of the connected nodes."""
         return self._grid.get_node_ids()
 
-    def set_run(self, run: Run) -> None:
+    def set_run(self, run: "Run") -> None:  # noqa: UP037 - imported for types only
         """Set the run of the wrapped grid."""
         self._grid.set_run(run)
 
@@ -48,7 +48,7 @@ class ForwardingGrid(GridWrapper):
             content, message_type, dst_node_id, group_id, ttl
         )
 
-    def get_nodes(self) -> Iterable[NodeInfo]:
+    def get_nodes(self) -> "Iterable[NodeInfo]":  # noqa: UP037 - imported for types only
         """Return information on the connected nodes."""
         return self._grid.get_nodes()
 

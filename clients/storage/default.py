@@ -171,7 +171,8 @@ class ContextHome(Home):
 
 @dataclass
 class _ContextSlot(Slot):
-    memory: lazy_types.ClientState | None
+    # A dataclass evaluates its annotations, which would import PyTorch.
+    memory: "lazy_types.ClientState | None"  # noqa: UP037
     context: Context
     key: str
 

@@ -146,11 +146,9 @@ class ErrorCode:
     CLIENT_APP_RAISED_EXCEPTION = 2
     #: Only fl-lowrank creates this error; Flower leaves the number unused.
     MESSAGE_UNAVAILABLE = 3
-    REPLY_MESSAGE_UNAVAILABLE = 4
     NODE_UNAVAILABLE = 5
     MOD_FAILED_PRECONDITION = 6
     INVALID_FAB = 7
-    CLIENT_APP_CRASHED = 8
 
 
 #: Module of ``HttpGrid``, the grid of a deployed ServerApp. It is only named here,

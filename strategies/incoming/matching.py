@@ -29,17 +29,15 @@ INCONSISTENT_KEYS = (
     "the keys of its records or metrics differ from those of most replies; return the "
     "same keys from all clients"
 )
-#: A message that expires on its way to the SuperLink would end the run.
+#: With a shorter time-to-live, a message would expire before its node receives it.
 _MIN_TTL_SECONDS = 0.5
 
-#: Flower's error codes when no ClientApp replied: the message or its reply was lost,
-#: the node disconnected, or the app's process died (``UNKNOWN`` in a simulation).
+#: The error codes when no ClientApp replied: the message or its reply was lost, the
+#: node disconnected, or a simulated app's process died.
 _UNANSWERED = (
-    ErrorCode.UNKNOWN,
     ErrorCode.MESSAGE_UNAVAILABLE,
-    ErrorCode.REPLY_MESSAGE_UNAVAILABLE,
     ErrorCode.NODE_UNAVAILABLE,
-    ErrorCode.CLIENT_APP_CRASHED,
+    ErrorCode.UNKNOWN,
 )
 
 
@@ -192,14 +190,7 @@ def match_by_request_id(
     errors: dict[str, Message] = {}
     for message in map(refusal_to_error, replies):
         request = message.metadata.reply_to_message_id
-        if not request and message.has_error():
-            # Flower did not accept the request, so it has no ID.
-            text = (
-                "%s: a node disconnected after it was sampled, so its message was not "
-                "sent"
-            )
-            log(WARNING, text, who)
-        elif request not in awaited or request in valid:
+        if request not in awaited or request in valid:
             log(WARNING, "%s: discarded a late or repeated reply", who)
         elif message.has_error():
             errors[request] = message

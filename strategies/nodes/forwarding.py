@@ -1,7 +1,7 @@
 """The base class of the grid wrappers."""
 
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from flwr.app import Message, RecordDict
 
@@ -56,9 +56,19 @@ class ForwardingGrid(GridWrapper):
         """Send messages and return their IDs."""
         return self._grid.push_messages(messages)
 
-    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
-        """Return the replies that have arrived; arguments vary by Flower version."""
-        return self._grid.pull_messages(*args, **kwargs)
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> Iterable[Message]:
+        """Return the replies that have arrived, to the given requests or to all."""
+        return self._pull(read_message_ids(reply_to_message_ids, message_ids))
+
+    def _pull(self, ids: list[str] | None) -> list[Message]:
+        """Do the work of `pull_messages`; None stands for all requests."""
+        given = () if ids is None else (ids,)
+        return list(self._grid.pull_messages(*given))
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
@@ -68,11 +78,9 @@ class ForwardingGrid(GridWrapper):
 
 
 def read_message_ids(
-    message_ids: Iterable[str] | None, others: Mapping[str, Any]
+    reply_to_message_ids: Iterable[str] | None = None,
+    message_ids: Iterable[str] | None = None,
 ) -> list[str] | None:
-    """Return the argument of ``pull_messages``; None stands for all messages.
-
-    From Flower 1.43 on the argument has another name, and is optional.
-    """
-    given = next(iter(others.values()), message_ids)
+    """Return the argument of ``pull_messages``, which has two names in Flower."""
+    given = message_ids if reply_to_message_ids is None else reply_to_message_ids
     return None if given is None else list(given)

@@ -52,10 +52,8 @@ def unwrap_grid(grid: Grid) -> Grid:
 
 
 def needs_liveness_polling(grid: Grid) -> bool:
-    """Return whether the grid is ``HttpGrid``, which may not report dead nodes."""
-    grid = unwrap_grid(grid)
-    is_http = is_http_grid_method(grid, "send_and_receive")
-    return is_http and hasattr(grid, "get_nodes")  # added in Flower 1.38
+    """Return whether the grid is ``HttpGrid``, which does not report dead nodes."""
+    return is_http_grid_method(unwrap_grid(grid), "send_and_receive")
 
 
 def can_poll(grid: Grid) -> bool:

@@ -8,7 +8,7 @@ short time-to-live, which only an idle node answers in time.
 
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from flwr.app import ConfigRecord, Message, RecordDict
@@ -18,12 +18,16 @@ from fl_lowrank.feedback_state.server import REQUEST_TEMPLATE
 from fl_lowrank.wire.requests import HELLO, REQUEST_KEY
 
 from ..incoming.matching import is_unanswered
+from .grid_traits import has_mod
 
 #: Seconds of silence before a node is probed, or twice its longest response time if
 #: that is more. The interval doubles with each probe.
 _SILENT_SECONDS = 60.0
 #: Time-to-live of a probe: seconds in which an idle node receives and answers it.
-_PROBE_SECONDS = 30.0
+PROBE_SECONDS = 30.0
+
+#: Returns the probes for the node of an unanswered message.
+type ProbeFactory = Callable[[Message], Iterable[Message]]
 
 
 @dataclass
@@ -38,12 +42,15 @@ class _Sent:
         that were queued on the server.
     seen_at, probe_at : float
         Monotonic times of that poll, and of the next probe.
+    is_lost : bool
+        Whether the node has answered a later message.
     """
 
     message: Message
     order: tuple[int, float]
     seen_at: float
     probe_at: float = math.inf
+    is_lost: bool = False
 
     @property
     def node(self) -> int:
@@ -57,27 +64,34 @@ class LostReplyDetector:
     ----------
     grid : Grid
         Connection to the nodes.
-    has_mod : callable
-        Returns whether a node is known to run `CompressionMod`. Other nodes are probed
-        only if their message holds a request for a mod, because an app without the mod
-        would try to train on the probe.
+    create_probes : callable
+        Returns the probes for the node of a message.
     """
 
-    def __init__(self, grid: Grid, has_mod: Callable[[int], bool]) -> None:
+    def __init__(self, grid: Grid, create_probes: ProbeFactory) -> None:
         self._grid = grid
-        self._has_mod = has_mod
+        self._create_probes = create_probes
         self._sent: dict[str, _Sent] = {}
         self._probes: dict[str, _Sent] = {}
         self._longest: dict[int, float] = {}  # response time of each node, in seconds
         self._num_polls = 0
 
-    def find_lost(self, waiting: Mapping[str, Message], now: float) -> set[str]:
+    def forget(self, message_ids: Iterable[str]) -> None:
+        """Stop watching messages that have no reply."""
+        for id_ in message_ids:
+            self._sent.pop(id_, None)
+
+    def find_lost(
+        self, waiting: Mapping[str, Message], polled: Collection[str], now: float
+    ) -> set[str]:
         """Return the IDs of messages whose replies were lost since the last call.
 
-        Messages that are no longer in ``waiting`` count as answered.
+        Messages that are no longer in ``waiting`` count as answered, unless they were
+        forgotten. Only the ``polled`` messages cause probes.
         """
         self._num_polls += 1
         answered = [self._sent.pop(id_) for id_ in self._sent.keys() - waiting.keys()]
+        answered = [sent for sent in answered if not sent.is_lost]
         for sent in answered:
             longest = self._longest.get(sent.node, 0.0)
             self._longest[sent.node] = max(longest, now - sent.seen_at)
@@ -90,14 +104,14 @@ class LostReplyDetector:
         latest = dict[int, tuple[int, float]]()  # last answered message of each node
         for sent in (*answered, *self._answered_probes(now)):
             latest[sent.node] = max(latest.get(sent.node, sent.order), sent.order)
-        self._send_probes(now)
+        self._send_probes(polled, now)
         lost = {
             id_
             for id_, sent in self._sent.items()
-            if sent.order < latest.get(sent.node, sent.order)
+            if not sent.is_lost and sent.order < latest.get(sent.node, sent.order)
         }
         for id_ in lost:
-            del self._sent[id_]  # so that the wait does not count as a response time
+            self._sent[id_].is_lost = True  # the wait is then no response time
         return lost
 
     def _answered_probes(self, now: float) -> list[_Sent]:
@@ -110,34 +124,38 @@ class LostReplyDetector:
             if probe is not None and not is_unanswered(reply):
                 answered.append(probe)
         for id_, probe in list(self._probes.items()):
-            if now - probe.seen_at > 2.0 * _PROBE_SECONDS:
+            if now - probe.seen_at > 2.0 * PROBE_SECONDS:
                 del self._probes[id_]
         return answered
 
-    def _send_probes(self, now: float) -> None:
+    def _send_probes(self, polled: Collection[str], now: float) -> None:
         """Probe the nodes that have been silent for long."""
         probes = list[Message]()
-        for sent in self._sent.values():
-            if now >= sent.probe_at:
+        for id_, sent in self._sent.items():
+            if now >= sent.probe_at and id_ in polled and not sent.is_lost:
                 sent.probe_at = now + (now - sent.seen_at)
-                known = {REQUEST_KEY} if self._has_mod(sent.node) else set()
-                probes += _probes_after(sent.message, known)
+                probes += self._create_probes(sent.message)
         if probes:
             order = self._num_polls, math.inf
             pairs = zip(self._grid.push_messages(probes), probes, strict=False)
             self._probes |= {i: _Sent(probe, order, now) for i, probe in pairs if i}
 
 
-def _probes_after(message: Message, known_keys: Set[str]) -> Iterator[Message]:
-    """Yield a probe for each mod that the message addresses, or for a known mod."""
+def create_mod_probes(grid: Grid, message: Message) -> Iterator[Message]:
+    """Yield a probe for each mod that a message addresses, or for the node's known mod.
+
+    Other nodes get none, because an app without the mod would try to train on it.
+    """
     keys = {
         key
         for record in message.content.config_records.values()
         for key in record
         if key.startswith(REQUEST_KEY)
     }
-    metadata, ttl = message.metadata, _PROBE_SECONDS
-    for key in keys or known_keys:
+    metadata, ttl = message.metadata, PROBE_SECONDS
+    if not keys and has_mod(grid, metadata.dst_node_id):
+        keys = {REQUEST_KEY}
+    for key in keys:
         request = replace(REQUEST_TEMPLATE, purpose=HELLO, deadline=time.time() + ttl)
         content = RecordDict({key: ConfigRecord({key: request.pack()})})
         yield Message(content, metadata.dst_node_id, metadata.message_type, ttl=ttl)

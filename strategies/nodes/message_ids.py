@@ -5,7 +5,6 @@ Flower's strategies need no IDs, but a compressed reply is decoded against its r
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any
 from uuid import uuid4
 
 from flwr.app import Message
@@ -13,7 +12,7 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.flower.internals import set_metadata
 
-from .forwarding import ForwardingGrid, read_message_ids
+from .forwarding import ForwardingGrid
 from .grid_traits import can_poll
 
 
@@ -76,11 +75,8 @@ class MessageIdGrid(ForwardingGrid):
         self._handles.update(zip(ids, super().push_messages(messages), strict=False))
         return ids
 
-    def pull_messages(
-        self, message_ids: Iterable[str] | None = None, **others: Any
-    ) -> Iterable[Message]:
+    def _pull(self, ids: list[str] | None) -> list[Message]:
         """Return the replies that have arrived."""
-        ids = read_message_ids(message_ids, others)
         if ids is None:
-            return super().pull_messages()
-        return super().pull_messages([self._handles.get(id_, id_) for id_ in ids])
+            return super()._pull(None)
+        return super()._pull([self._handles.get(id_, id_) for id_ in ids])

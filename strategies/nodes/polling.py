@@ -1,7 +1,7 @@
 """Times the polls for replies, so that none is lost while it waits to be pulled.
 
-The SuperLink drops a reply that has arrived in time as soon as its request expires, or
-its node disconnects. The server must therefore also poll while it does other work.
+The SuperLink drops a reply that has arrived in time as soon as its request expires.
+The server must therefore also poll while it does other work.
 """
 
 from collections.abc import Callable, Iterator

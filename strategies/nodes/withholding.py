@@ -1,13 +1,12 @@
 """Grid wrapper that answers withheld messages itself, instead of sending them."""
 
 from collections.abc import Iterable
-from typing import Any
 
 from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..incoming.withheld import WithheldReplies, answer_withheld
-from .forwarding import ForwardingGrid, read_message_ids
+from .forwarding import ForwardingGrid
 
 
 class WithholdingGrid(ForwardingGrid):
@@ -21,12 +20,9 @@ class WithholdingGrid(ForwardingGrid):
         """Send messages and return their IDs."""
         return self._withheld.push(messages, super().push_messages)
 
-    def pull_messages(
-        self, message_ids: Iterable[str] | None = None, **others: Any
-    ) -> Iterable[Message]:
+    def _pull(self, ids: list[str] | None) -> list[Message]:
         """Return the replies that have arrived."""
-        ids = read_message_ids(message_ids, others)
-        return self._withheld.pull(ids, super().pull_messages)
+        return self._withheld.pull(ids, super()._pull)
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None

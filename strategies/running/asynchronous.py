@@ -31,14 +31,10 @@ from ..incoming.withheld import is_withheld_id
 from ..ledger import Purpose
 from ..nodes.forwarding import ForwardingGrid
 from ..nodes.grid_traits import needs_liveness_polling, read_clock
-from ..nodes.liveness import LivenessMonitor, unavailable_reply
+from ..nodes.liveness import unavailable_reply
 from ..nodes.polling import MIN_POLL_SECONDS, compute_safe_pause, poll_in_background
-from ..nodes.waiting import (
-    POLL_SECONDS,
-    await_delivery,
-    find_first_expiry,
-    poll_replies,
-)
+from ..nodes.reply_watch import ReplyWatch
+from ..nodes.waiting import POLL_SECONDS, await_delivery
 from .connection import wrap_grid
 from .loop import RunArguments
 
@@ -103,15 +99,15 @@ class NodeQueues:
     _answered: deque[tuple[Message, Message]] = field(default_factory=deque)
     _poll_seconds: float = MIN_POLL_SECONDS
     _poll_by: float = 0.0  # latest time of the next poll, by the grid's clock
-    _liveness: LivenessMonitor | None = field(init=False)
+    _watch: ReplyWatch = field(init=False)
     _is_on_superlink: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        if not isinstance(self.grid, CompressedGrid):  # which has the wrappers
+        is_plain = not isinstance(self.grid, CompressedGrid)
+        if is_plain:
             self.grid = wrap_grid(self.grid, None)
-        needs_polling = needs_liveness_polling(self.grid)
-        self._liveness = LivenessMonitor(self.grid) if needs_polling else None
-        self._is_on_superlink = needs_polling or is_deployed()
+        self._watch = ReplyWatch(self.grid, checks_nodes=is_plain)
+        self._is_on_superlink = needs_liveness_polling(self.grid) or is_deployed()
 
     def nodes(self, kind: str) -> set[int]:
         """Return the nodes with a queued or sent message of this type."""
@@ -138,7 +134,7 @@ class NodeQueues:
             # Flower counts from the creation, but time in the queue must not count.
             age = time.time() - message.metadata.created_at
             message.metadata.ttl = age + (self.timeout or _DEFAULT_TIMEOUT)
-        taken = set(self.grid.push_messages(ready))
+        taken = set(self._watch.push(ready))
         for message in ready:
             if message.metadata.message_id in taken:
                 self.in_flight[message.metadata.message_id] = message
@@ -172,15 +168,14 @@ class NodeQueues:
 
     def _poll(self) -> None:
         if self.in_flight:
-            requests = dict(self.in_flight)
-            for reply in poll_replies(self.grid, self.in_flight, self._liveness):
-                request = requests.pop(reply.metadata.reply_to_message_id, None)
+            for reply in self._watch.pull(list(self.in_flight)):
+                request = self.in_flight.pop(reply.metadata.reply_to_message_id, None)
                 if request is not None:
                     self._answered.append((request, reply))
         now = read_clock(self.grid)
-        seconds_left = find_first_expiry(self.in_flight.values()) - now
+        seconds_left = self._watch.find_first_expiry() - now
         pause = compute_safe_pause(seconds_left)
-        if self._is_on_superlink:  # which drops a reply when its node disconnects
+        if self._is_on_superlink:  # where polls also watch the nodes
             pause = min(pause, POLL_SECONDS)
         self._poll_by = now + pause
 
@@ -281,6 +276,7 @@ def run_versions(
         plan.grid.begin(progress.arrays)
     queues = NodeQueues(plan.grid, plan.timeout)
     result = progress.result
+    result.arrays = progress.arrays
     if progress.round == 0:  # not a resumed run
         plan.evaluate(progress)
     last_version = max(plan.rounds_left(progress), default=progress.round)

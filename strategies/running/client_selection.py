@@ -6,7 +6,6 @@ far more clients than will train it.
 
 from collections.abc import Iterable
 from copy import copy
-from typing import Any
 
 from flwr.app import Message
 from flwr.serverapp import Grid
@@ -47,9 +46,9 @@ class ClientSelectionGrid(ForwardingGrid):
         """Send messages unchanged."""
         return super().push_messages([self._count_sent(m) for m in messages])
 
-    def pull_messages(self, *args: Any, **given: Any) -> Iterable[Message]:
+    def _pull(self, ids: list[str] | None) -> list[Message]:
         """Return the replies that have arrived."""
-        return self._count_replies(super().pull_messages(*args, **given))
+        return self._count_replies(super()._pull(ids))
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None

@@ -6,13 +6,12 @@ message has the same `Request`, which a client serves at most once.
 
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..incoming.matching import renew_message, restore_first_ids
-from ..nodes.forwarding import ForwardingGrid, read_message_ids
+from ..nodes.forwarding import ForwardingGrid
 from ..nodes.grid_traits import read_clock
 from .messages import rebuild_refused
 from .run import Run
@@ -40,16 +39,13 @@ class ResendingGrid(ForwardingGrid):
         with self._server_run.lock:
             return self._server_run.state.in_flight.list_second_ids()
 
-    def pull_messages(
-        self, message_ids: Iterable[str] | None = None, **others: Any
-    ) -> Iterable[Message]:
+    def _pull(self, ids: list[str] | None) -> list[Message]:
         """Return the replies that have arrived, and send refused requests again."""
-        ids = read_message_ids(message_ids, others)
         if ids is None:
-            arrived = super().pull_messages()
+            arrived = super()._pull(None)
         else:
             second_ids = self.list_second_ids()
-            arrived = super().pull_messages([second_ids.get(i, i) for i in ids])
+            arrived = super()._pull([second_ids.get(i, i) for i in ids])
         replies, again = self._take_refusals(self._restore_ids(arrived))
         if not again:
             return replies
@@ -57,7 +53,7 @@ class ResendingGrid(ForwardingGrid):
         # Flower rejects a message to a node that has left, so its refusal stands.
         replies += [reply for m, reply in again if m.metadata.message_id not in pushed]
         if pushed:
-            replies += self._restore_ids(super().pull_messages(pushed))
+            replies += self._restore_ids(super()._pull(pushed))
         return replies
 
     def send_and_receive(

@@ -1,5 +1,6 @@
 """Finds the grid and the model among the arguments of a strategy's own ``start``."""
 
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from inspect import Parameter, signature
 from typing import Any
@@ -26,7 +27,7 @@ class StartArguments:
     def __init__(
         self, start: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
-        parameters = signature(start).parameters
+        parameters = signature(start, annotation_format=Format.FORWARDREF).parameters
         declared = {name: kwargs[name] for name in parameters if name in kwargs}
         self.values: dict[Key, Any] = dict(enumerate(args))
         self.values.update((declared | dict(kwargs)).items())

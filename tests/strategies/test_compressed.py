@@ -152,9 +152,10 @@ def test_the_inner_strategy_gets_the_error_replies() -> None:
             received.append(
                 [m.error.reason if m.has_error() else None for m in replies]
             )
+            grid.offline.clear()
             return super().aggregate_train(server_round, replies)
 
-    # Node 1 is unreachable in round 1 (exchange 2) and raises in round 2 (exchange 4).
+    # Node 1 leaves in round 1 (exchange 2), and raises in round 2 (exchange 4).
     def fail(
         message: Message, context: Context, call_next: ClientAppCallable
     ) -> Message:
@@ -163,15 +164,19 @@ def test_the_inner_strategy_gets_the_error_replies() -> None:
             raise RuntimeError("no memory left")
         return reply
 
+    def leave(message: Message) -> None:
+        grid.offline = {grid.node_ids[1]} if grid.exchange == 2 else set()
+
     faults = ScriptedFaults({(2, 1): Fault(offline=True)})
     app = quadratic_app([CompressionMod(), fail])
     grid = LoopbackGrid(app, NUM_NODES, faults=faults)
+    grid.on_request = leave
     inner = Recording()
     strategy = Compressed(inner, "identity()", linear=True, seed=0)
     train(strategy, grid=grid, num_rounds=3)
     assert [len(g) for g in received] == [2, 2, 1]
     assert [g[0] for g in received] == [None] * 3  # the mean of the others
-    assert received[0][1] == "The node is offline."
+    assert "has disconnected" in received[0][1]
     assert "no memory left" in str(received[1][1])
 
 

@@ -261,7 +261,8 @@ def test_repeated_and_late_replies_to_a_strategy_count_once() -> None:
         models = [local_steps(w, i) for i in nodes]
         w = np.average(models, 0, [num_examples(i) for i in nodes])
     np.testing.assert_allclose(found.arrays["w"].numpy(), w, rtol=1e-4, atol=1e-6)
-    assert sum("late or repeated" in line for line in lines) == 2
+    # Flower's loop never asks for the late reply.
+    assert sum("late or repeated" in line for line in lines) == 1
 
 
 class Saving(FedAvg):

@@ -13,7 +13,14 @@ import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, NodeInfo, Run
-from fl_lowrank.strategies.nodes import liveness, registration, registry, waiting
+from fl_lowrank.flower.polling_loop import LOOP_MODULE
+from fl_lowrank.strategies.nodes import (
+    liveness,
+    registration,
+    registry,
+    reply_watch,
+    waiting,
+)
 from fl_lowrank.strategies.running import asynchronous
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.transport import set_metadata
@@ -26,8 +33,8 @@ NUM_NODES = 3
 class Network:
     """Replaces the methods of ``HttpGrid`` that make HTTP requests.
 
-    As with the nightly builds of Flower 1.43, no error reply reports an expired request
-    or a node that has left; such a node is only missing from the list of nodes.
+    No error reply reports an expired request or a node that has left; such a node is
+    only missing from the list of nodes.
 
     Parameters
     ----------
@@ -64,12 +71,15 @@ class Network:
         )
         monkeypatch.setattr(waiting, "time", clock)
         monkeypatch.setattr(liveness, "time", clock)
+        monkeypatch.setattr(reply_watch, "time", clock)
         # Flower stamps messages without ``now``.
         of_messages = SimpleNamespace(**vars(clock) | {"time": time.time})
         monkeypatch.setattr(registry, "time", of_messages)
         monkeypatch.setattr(registration, "time", of_messages)
         monkeypatch.setattr(asynchronous, "time", of_messages)
         monkeypatch.setattr(sys.modules[HTTP_GRID_MODULE], "time", clock)
+        monkeypatch.setattr(f"{LOOP_MODULE}.monotonic", clock.monotonic)
+        monkeypatch.setattr(f"{LOOP_MODULE}.sleep", clock.sleep)
 
     def _sleep(self, seconds: float) -> None:
         assert self.now < 1e5, "this lasts for ever"

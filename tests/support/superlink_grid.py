@@ -7,17 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from threading import Event
 
-import pytest
 from flwr.app import Context, Message, RecordDict
-
-from fl_lowrank.flower.internals import HTTP_GRID_MODULE, SUPERLINK_NODE_ID
-from fl_lowrank.tools.testing.transport import set_metadata
-from tests.support.small_runs import quadratic_app
-
-# Older Flower releases have neither this grid nor the modules below.
-pytest.importorskip(HTTP_GRID_MODULE)
-pytest.importorskip("flwr.supercore.task_identity")
-
 from flwr.common.constant import NOOP_ACCOUNT_NAME, NOOP_FLWR_AID
 from flwr.server.superlink.linkstate import InMemoryLinkState
 from flwr.supercore.constant import NOOP_FEDERATION_ID, TaskType
@@ -28,6 +18,10 @@ from flwr.supercore.task_identity import TaskIdentity
 from flwr.superlink.federation import NoOpFederationManager
 from flwr.superlink.grid.http_grid import HttpGrid
 from flwr.superlink.servicer.runtime import runtime_handlers
+
+from fl_lowrank.flower.internals import SUPERLINK_NODE_ID
+from fl_lowrank.tools.testing.transport import set_metadata
+from tests.support.small_runs import quadratic_app
 
 _HANDLERS = {
     "GetNodes": runtime_handlers.get_nodes,

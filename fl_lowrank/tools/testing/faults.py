@@ -39,14 +39,13 @@ class Fault:
         time and a duplicate two exchanges late; ``()`` means that the message is lost.
     crash
         ``"before_save"``: the client is killed after its work. Neither reply nor
-        state survives, and the server gets the error reply that a SuperNode would send.
+        state survives, and Flower sends no error reply.
         ``"after_reply"``: the reply is sent, but the state is not saved (Flower sends
         the reply before it saves the Context).
     lose_memory
         Whether the client finds ``Context.state`` empty.
     offline
-        Whether the node is unreachable in this exchange. The server gets Flower's error
-        reply for a node whose heartbeat has lapsed.
+        Whether the node is unreachable in this exchange, although it is still listed.
     damage_request, damage_reply
         Whether one byte in the message's arrays is corrupted. Flower's own strategies
         do not detect that.

@@ -13,6 +13,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from ...flower.internals import SUPERLINK_NODE_ID, Run
 from .faults import Faults
+from .loop_clock import LoopClock
 from .network import Network
 from .node import NodeConfig, make_contexts
 from .transport import become_server
@@ -34,12 +35,13 @@ class LoopbackGrid(Network, Grid):
 
     `send_and_receive` returns the replies to the requests just sent. With `Faults` it
     also returns duplicates, and late replies from earlier exchanges of the same message
-    type. A lost reply is simply missing, as after Flower's timeout. The grid never
-    sleeps, so ``timeout`` has no effect. Calls from several threads run one at a time.
+    type. A lost reply is simply missing, as after Flower's timeout. Neither the grid
+    nor Flower's ``Strategy.start`` sleeps, so ``timeout`` has no effect. Calls from
+    several threads run one at a time.
 
     Where Flower's simulation and deployment differ, the grid behaves like a deployment.
-    After an exception, a client keeps its changes to ``context.state``. A reply becomes
-    an error if its node disconnects before the server fetches the reply.
+    After an exception, a client keeps its changes to ``context.state``. No error reply
+    reports a crashed client, an expired request or a node that is offline.
 
     Parameters
     ----------
@@ -78,7 +80,7 @@ class LoopbackGrid(Network, Grid):
         Node IDs that are neither listed nor reachable while they are in this set.
     gone
         Node IDs that have unregistered. Like Flower, the grid rejects requests to these
-        nodes, and returns one error reply for all of them, without a request ID.
+        nodes, and returns empty IDs for them.
     exchange
         The number of the last exchange; 0 before the first.
     messages, events
@@ -127,6 +129,7 @@ class LoopbackGrid(Network, Grid):
             new_process,
         )
         self._has_node_configs = node_configs is not None
+        self.loop_clock = LoopClock()
         self._lock = RLock()
         self._run = Run.create_empty(run_id)
         become_server(run_id)
@@ -203,15 +206,11 @@ class LoopbackGrid(Network, Grid):
     @synchronized
     def pull_messages(
         self,
-        message_ids: Iterable[str] | None = None,
-        *,
         reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
-        """Return the replies that have arrived, to the given requests or to all.
-
-        Flower 1.43 renames the argument to ``reply_to_message_ids`` and makes it
-        optional.
-        """
+        """Return the replies that have arrived, to the given requests or to all."""
         if message_ids is None:
             message_ids = reply_to_message_ids
         elif reply_to_message_ids is not None:

@@ -12,7 +12,7 @@ from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
 from ...flower.coalescing import read_metrics, unique_array_data
-from ...flower.internals import SUPERLINK_NODE_ID, ErrorCode
+from ...flower.internals import SUPERLINK_NODE_ID
 from .channel import Channel, Packet, is_expired
 from .faults import Faults
 from .node import call_client
@@ -21,7 +21,6 @@ from .transport import (
     corrupt_message,
     from_bytes,
     set_metadata,
-    superlink_error,
     to_bytes,
 )
 
@@ -65,7 +64,6 @@ class Network(TrafficLog):
         )
         self._mailbox: list[Packet] = []
         self._unanswered: dict[str, Metadata] = {}
-        self._unreachable: set[str] = set()
 
     def unix_time(self) -> float:
         """Return the time by which messages expire in this network."""
@@ -89,8 +87,8 @@ class Network(TrafficLog):
     ) -> list[Message]:
         """Return the replies that have arrived to the requests selected by ``wanted``.
 
-        As in Flower, each of ``message_ids`` that will never be answered gets an error
-        reply. An error also replaces an arrived reply whose node has since left.
+        As in Flower, no error reports a request that will never be answered. Those of
+        ``message_ids`` that have expired are forgotten.
         """
         now = self._clock()
         replies = []
@@ -100,26 +98,13 @@ class Network(TrafficLog):
                 self._mailbox.append(packet)
             elif is_expired(packet.request, now):
                 self._log_event(packet, EventKind.REPLY_EXPIRED)
-            elif packet.request.dst_node_id in self.offline | self.gone:
-                self._log_event(packet, EventKind.UNREACHABLE)
-                self._unreachable.add(packet.request.message_id)
             else:
                 self._log_event(packet, EventKind.REPLY_DELIVERED)
                 self._unanswered.pop(packet.request.message_id, None)
                 replies.append(from_bytes(packet.data))
-        for request in [
-            self._unanswered[m]
-            for m in dict.fromkeys(message_ids)
-            if m in self._unanswered
-        ]:
-            if is_expired(request, now) or not request.message_id:
-                code = ErrorCode.MESSAGE_UNAVAILABLE
-            elif request.message_id in self._unreachable:
-                code = ErrorCode.NODE_UNAVAILABLE
-            else:
-                continue
-            del self._unanswered[request.message_id]
-            replies.append(superlink_error(request, code, now))
+        for id_ in message_ids:
+            if id_ in self._unanswered and is_expired(self._unanswered[id_], now):
+                del self._unanswered[id_]
         self.faults.shuffle(self.exchange, "up", replies)
         if self.on_reply is not None:
             for reply in replies:
@@ -135,19 +120,12 @@ class Network(TrafficLog):
                 "LoopbackGrid: expected a request with a positive ttl to one of its "
                 f"nodes, {list(self.contexts)}; found {metadata}"
             )
-        if is_expired(metadata, self._clock()):
-            raise ValueError(
-                f"LoopbackGrid: expected an unexpired request, found {metadata}; "
-                "in a deployment Flower answers it with HTTP 500, which ends the run"
-            )
-        # Up to Flower 1.37, the grid sets a request's run and sender.
+        # Several grids of one process share the identity that new messages take.
         run_id = self.contexts[metadata.dst_node_id].run_id
         set_metadata(message, run_id=run_id, src_node_id=SUPERLINK_NODE_ID)
-        nameless = copy.copy(metadata)
         message_id = self._new_message_id()
         set_metadata(message, message_id=message_id)
         if metadata.dst_node_id in self.gone:
-            self._unanswered[""] = nameless
             return ""
         data = self._record("down", metadata.dst_node_id, message)
         packet = Packet(copy.copy(metadata), node, data)
@@ -156,7 +134,6 @@ class Network(TrafficLog):
         attempts[node] += 1
         if fault.offline or metadata.dst_node_id in self.offline:
             self._log_event(packet, EventKind.UNREACHABLE)
-            self._unreachable.add(message_id)
         else:
             note = partial(self._log_event, packet)
             if fault.damage_request:
@@ -189,6 +166,8 @@ class Network(TrafficLog):
             new_process=self._new_process,
             raise_errors=self._raise_errors and not packet.damaged,
         )
+        if reply is None:
+            return
         set_metadata(reply, message_id=self._new_message_id())
         data = self._record("up", node_id, reply)
         answer = Packet(packet.request, packet.node, data)

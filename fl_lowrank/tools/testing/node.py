@@ -54,8 +54,8 @@ def call_client(
     *,
     new_process: bool = False,
     raise_errors: bool = False,
-) -> Message:
-    """Let a node handle a request, and return its reply.
+) -> Message | None:
+    """Let a node handle a request; return its reply, or None if the client crashes.
 
     As on a SuperNode, the app works on a copy of the Context. The copy is saved after
     the reply is sent, even if the app has raised an exception. A crashed client leaves
@@ -85,8 +85,7 @@ def call_client(
         found = _call_app(app, request, context)
     if found is None or fault.crash == "before_save":
         note(EventKind.CRASHED_BEFORE_SAVE)
-        code = ErrorCode.CLIENT_APP_CRASHED
-        return _error_reply(request, code, "ClientApp stopped responding.")
+        return None
     reply, context = found
     if isinstance(reply, Exception):
         if raise_errors:

@@ -12,6 +12,7 @@ from flwr.app import Message, MessageType
 from flwr.clientapp import ClientApp
 
 from .grid import LoopbackGrid, synchronized
+from .loop_clock import PulledClock
 from .records import Direction
 from .transport import set_metadata
 
@@ -41,8 +42,6 @@ class TimedGrid(LoopbackGrid):
 
     Attributes
     ----------
-    now : float
-        Elapsed virtual seconds.
     transfers : list of tuple
         Arrival time (possibly in the future), direction and bytes of each message.
 
@@ -62,11 +61,11 @@ class TimedGrid(LoopbackGrid):
         down: PerClient = math.inf,
         **options: Any,
     ) -> None:
-        self.now = 0.0
         self.transfers: list[tuple[float, Direction, int]] = []
         self._begin = time.time()
         options["clock"] = lambda: self._begin + self.now
         super().__init__(client_app, num_nodes, **options)
+        self.loop_clock = PulledClock()
         self._seconds = _per_client(seconds, num_nodes)
         self._mbits = {
             "up": _per_client(up, num_nodes),
@@ -82,6 +81,15 @@ class TimedGrid(LoopbackGrid):
         self._without_model: set[str] = set()  # requests without a model
         self._idle_at = [0.0] * num_nodes  # when each client becomes idle
 
+    @property
+    def now(self) -> float:
+        """Elapsed virtual seconds."""
+        return self.loop_clock.now
+
+    @now.setter
+    def now(self, seconds: float) -> None:
+        self.loop_clock.now = seconds
+
     @synchronized
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Send requests, and schedule the arrival of their replies."""
@@ -90,6 +98,8 @@ class TimedGrid(LoopbackGrid):
             set_metadata(message, created_at=self._clock())
         ids = super().push_messages(messages)
         for request, message in zip(ids, messages, strict=True):
+            if not request:  # the node is gone
+                continue
             node = self.node_ids.index(message.metadata.dst_node_id)
             arrives = self.now + self._transfer_seconds(request, node, "down")
             begin = max(arrives, self._idle_at[node])
@@ -114,9 +124,9 @@ class TimedGrid(LoopbackGrid):
     @synchronized
     def pull_messages(
         self,
-        message_ids: Iterable[str] | None = None,
-        *,
         reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
         """Wait for the next reply, and for all uploads that have begun by then.
 
@@ -126,9 +136,10 @@ class TimedGrid(LoopbackGrid):
         given = reply_to_message_ids if message_ids is None else message_ids
         requests = list(self._unanswered if given is None else given)
         coming = {p.request.message_id for p in self._mailbox}.intersection(requests)
-        if coming:
+        if coming and not self._list_failed(requests):
             found = max(self.now, min(self._begins[r] for r in coming))
-            if found < min(self._arrival_and_expiry(r)[1] for r in requests):
+            expiry = min(self._arrival_and_expiry(r)[1] for r in requests)
+            if found < min(expiry, self.loop_clock.find_deadline()):
                 begun = [r for r in coming if self._begins[r] <= found]
                 self.now = max(found, *(self._ends[r] for r in begun))
         return self.pull_whole(requests)
@@ -155,23 +166,33 @@ class TimedGrid(LoopbackGrid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Send messages, and wait for all replies or until the timeout."""
-        waiting = dict.fromkeys(self.push_messages(messages))
+        waiting = list(filter(None, self.push_messages(messages)))
         until = self.now + (math.inf if timeout is None else timeout)
+        until = min(until, self.loop_clock.find_deadline())
         replies: list[Message] = []
-        while waiting and (found := self._wait(waiting, until)):
-            replies += found
-            for reply in found:
-                waiting.pop(reply.metadata.reply_to_message_id, None)
+        while waiting:
+            replies += self._wait(waiting, until)
+            waiting = [request for request in waiting if request in self._unanswered]
+            if self.now >= until:
+                break
         return replies
 
     def _wait(
         self, requests: Collection[str], until: float = math.inf
     ) -> list[Message]:
-        """Advance the clock until a reply arrives; return nothing if none will."""
+        """Advance the clock until a reply arrives, or a request fails.
+
+        The clock stands still for one more call after a failure, in which the caller
+        can notice it. If Flower's loop is polling, the wait ends with its timeout.
+        """
+        until = min(until, self.loop_clock.find_deadline())
         while True:
-            # Flower up to 1.42 returns an error reply for an expired request.
-            due = [r for r in requests if min(self._arrival_and_expiry(r)) <= self.now]
-            if replies := super().pull_messages(due):
+            failed = self._list_failed(requests)
+            due = [r for r in requests if self._arrival_and_expiry(r)[0] <= self.now]
+            replies = super().pull_messages(due)
+            for request in failed:
+                self._unanswered.pop(request, None)
+            if replies or failed:
                 return replies
             times = [
                 t for r in requests for t in self._arrival_and_expiry(r) if t > self.now
@@ -179,9 +200,22 @@ class TimedGrid(LoopbackGrid):
             later = min([*times, until])
             if later == math.inf:
                 return []
-            self.now = later
-            if later == until:
+            self.now = max(self.now, later)
+            if later == until or self._list_failed(requests):
                 return []
+
+    def _list_failed(self, requests: Iterable[str]) -> list[str]:
+        """Return the requests that have expired, or whose nodes have disconnected."""
+        away = self.offline | self.gone
+        return [
+            request
+            for request in requests
+            if request in self._unanswered
+            and (
+                self._arrival_and_expiry(request)[1] <= self.now
+                or self._unanswered[request].dst_node_id in away
+            )
+        ]
 
     def _arrival_and_expiry(self, request: str) -> tuple[float, float]:
         """Return when a request's reply arrives, and when the request expires."""

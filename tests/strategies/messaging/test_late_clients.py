@@ -15,7 +15,7 @@ from fl_lowrank.compressors.allocation.bit_limit import MIN_LIMIT_BYTES
 from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.messaging import late_clients
-from fl_lowrank.strategies.nodes import waiting
+from fl_lowrank.strategies.nodes import reply_watch, waiting
 from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
 from tests.support.holders import hold
 from tests.support.queue_grid import (
@@ -188,10 +188,12 @@ def test_a_fleet_of_only_slow_clients_catches_up(monkeypatch):
     assert list_contributions(result)[0] > 3
 
 
-def test_a_fleet_that_never_fits_returns_no_model_and_names_the_timeout(monkeypatch):
+def test_a_fleet_that_never_fits_returns_the_initial_model_and_names_the_timeout(
+    monkeypatch,
+):
     grid = create_queue_grid(monkeypatch, Link(1000.0, {1: 1e4}), num_nodes=1)
     with logged() as lines:
-        assert not run(grid, 25, timeout=2.0).arrays
+        assert run(grid, 25, timeout=2.0).arrays == record_of(w=INITIAL)
     assert sum("for a round, raise the timeout" in line for line in lines) == 25
 
 
@@ -364,7 +366,7 @@ def test_an_aborted_upload_is_no_timeout(seconds, has_timed_out, monkeypatch):
         pull(ids)
         grid.pull_messages = pull
         grid.clock.advance(seconds)
-        return [waiting._timed_out(sent.pop())]
+        return [reply_watch._timed_out(sent.pop())]
 
     sent, push = [], grid.push_messages
     grid.push_messages = lambda messages: sent.extend(messages) or push(messages)
@@ -431,7 +433,7 @@ def test_a_slow_client_catches_up_with_moments(monkeypatch):
     assert received == pytest.approx(expected, rel=0.05)
 
 
-def test_a_held_privacy_wrapper_gets_the_same_errors(monkeypatch):
+def test_a_held_privacy_wrapper_gets_no_error_for_a_late_client(monkeypatch):
     """Flower's wrapper skips a round with an error, and so releases no model."""
 
     def list_replies(*, is_disabled):
@@ -454,11 +456,7 @@ def test_a_held_privacy_wrapper_gets_the_same_errors(monkeypatch):
 
     found = list_replies(is_disabled=False)
     assert found == list_replies(is_disabled=True)
-    assert [set(codes) for codes in found] == [
-        {False},
-        {False, ErrorCode.MESSAGE_UNAVAILABLE},
-        {False},
-    ]
+    assert found == [[False, False], [False], [False, False]]
 
 
 KINDS = {

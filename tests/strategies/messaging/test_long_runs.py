@@ -148,7 +148,7 @@ def test_requests_to_departed_clients_expire(pulls, uplink):
     grid = CompressedGrid(nodes, uplink)
     grid.begin(record_of(w=WEIGHTS))
     nodes.faults = Silent()
-    nodes.pull_messages = lambda ids: []  # as Flower 1.43, which reports no expiry
+    nodes.pull_messages = lambda ids: []
     for node in nodes.node_ids:
         ids = push_now(grid, node, days + 1)
         if pulls:

@@ -18,6 +18,7 @@ from fl_lowrank.tools.testing import LOST, Fault, LoopbackGrid, ScriptedFaults
 from tests.support.small_runs import (
     Arrays,
     app_of,
+    initial_arrays,
     logged,
     quadratic_app,
     record_of,
@@ -387,7 +388,7 @@ def test_an_app_that_always_fails_triggers_no_recovery() -> None:
 
     with logged() as lines:
         result = train(Compressed(FedAvg(), seed=0), app_of(step), num_rounds=5)
-    assert not result.arrays
+    assert result.arrays == initial_arrays()
     (warning,) = (line for line in lines if "ends while all clients fail" in line)
     assert "no data here" in warning
     assert not any("failed on a model" in line for line in lines)

@@ -1,6 +1,7 @@
 """Restarts cost bytes, never rounds: the three statements on fault tolerance."""
 
 import shutil
+from copy import copy
 
 import numpy as np
 import pytest
@@ -23,14 +24,16 @@ from tests.support.small_runs import (
 
 
 class Polling:
-    """A synchronous loop's view of a grid: it pushes, and pulls until its timeout."""
+    """Hides Flower's loop from a grid, and pulls one reply at a time."""
 
     def __init__(self, grid):
         self.grid = grid
-        self.get_node_ids = grid.get_node_ids
+        self.get_node_ids, self.loop_clock = grid.get_node_ids, grid.loop_clock
 
-    def send_and_receive(self, messages, timeout=None):
-        ids = self.grid.push_messages(list(messages))
+    def push_messages(self, messages):
+        return self.grid.push_messages(list(map(copy, messages)))
+
+    def pull_messages(self, ids):
         return [reply for id_ in ids for reply in self.grid.pull_messages([id_])]
 
 

@@ -4,7 +4,7 @@ from copy import deepcopy
 
 import numpy as np
 import pytest
-from flwr.app import Context, Message, RecordDict
+from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.common import parameters_to_ndarrays
 from flwr.compat.common.recorddict_compat import arrayrecord_to_parameters
@@ -15,11 +15,12 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.clients import CompressedClient
 from fl_lowrank.flower.internals import Run
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
+from fl_lowrank.strategies.checkpoint.progress import TrainingProgress
 from fl_lowrank.strategies.nodes.message_ids import pair_by_node
+from fl_lowrank.strategies.running.loop import RunArguments, run_rounds
 from fl_lowrank.tools.testing.transport import become_server
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import (
-    OwnLoop,
     fedavg_by_hand,
     partition_of,
     quadratic_app,
@@ -53,6 +54,15 @@ class DirectGrid:
                 yield self.app(deepcopy(message), self.contexts[node])
 
 
+class WaitingLoop(FedAvg):
+    """Calls ``send_and_receive``, since Flower's own loop needs more of a grid."""
+
+    def start(self, grid, initial_arrays, num_rounds, train_config=None, **options):
+        config = train_config or ConfigRecord()
+        plan = RunArguments(grid, num_rounds, None, config, ConfigRecord(), None)
+        return run_rounds(self, plan, TrainingProgress(initial_arrays), lambda: None)
+
+
 class PullingGrid(DirectGrid):
     """Names each pushed message by the position of its reply."""
 
@@ -74,7 +84,7 @@ class PullingGrid(DirectGrid):
 @pytest.mark.quick_cases("own start-one silent")
 def test_every_answering_node_is_aggregated(front_end, silent, nodes):
     grid = DirectGrid(quadratic_app(), silent)
-    strategy = OwnLoop() if front_end == "own start" else FedAvg()
+    strategy = FedAvg() if front_end == "Compressed" else WaitingLoop()
     if front_end == "CompressedGrid":
         grid = CompressedGrid(grid, **SETTINGS)
     else:

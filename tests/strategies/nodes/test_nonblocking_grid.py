@@ -22,9 +22,8 @@ from fl_lowrank.flower.internals import (
 )
 from fl_lowrank.strategies.nodes import nonblocking_grid as module
 from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
-from fl_lowrank.strategies.nodes.liveness import LivenessMonitor
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
-from fl_lowrank.strategies.nodes.waiting import poll_replies
+from fl_lowrank.strategies.nodes.reply_watch import ReplyWatch
 from fl_lowrank.tools.testing.transport import become_server, set_metadata
 from tests.support.clock import NEARLY_STOPPED, Clock
 from tests.support.missing_names import expect_one_warning, renamed_in_source
@@ -144,7 +143,9 @@ def test_an_offline_node_is_awaited_while_its_upload_can_resume(
     nodes = [NodeInfo(node_id=7, last_activated_at="at first")]
     link.GetNodes = lambda _: SimpleNamespace(nodes=nodes)
     grid = ForwardingGrid(connect(link))
-    waiting, liveness = {"slow": request}, LivenessMonitor(grid)
+    grid.push_messages = lambda messages: ["slow"]
+    watch = ReplyWatch(grid)
+    watch.push([request])
     for now in range(0, 400, 10):
         if now == 60:
             nodes.clear()
@@ -154,7 +155,7 @@ def test_an_offline_node_is_awaited_while_its_upload_can_resume(
             nodes.append(NodeInfo(node_id=7, last_activated_at="again"))
         if (event, now) == ("is aborted", 180):
             link.lost.update(parts)
-        if replies := poll_replies(grid, waiting, liveness):
+        if replies := watch.pull(["slow"]):
             break
         clock.advance(10.0)
     (reply,) = replies

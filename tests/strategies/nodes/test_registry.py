@@ -220,12 +220,11 @@ def test_registration_uses_the_message_type_of_the_app(kind: str) -> None:
     assert registrar.refresh(grid, FID, 10.0, "train.other") == grid.node_ids
 
 
-@pytest.mark.parametrize("code", [ErrorCode.CLIENT_APP_CRASHED, ErrorCode.UNKNOWN])
 def test_crashed_process_is_not_mistaken_for_a_missing_mod(
-    code: int, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """SuperNodes report a crash with the first code, and Ray with the second."""
-    asked = 0
+    """A simulation reports a crashed worker with this code."""
+    code, asked = ErrorCode.UNKNOWN, 0
 
     def crash_twice(
         message: Message, context: Context, call_next: ClientAppCallable
@@ -264,7 +263,7 @@ def test_dead_node_listed_first_does_not_end_registration(
     with logged() as lines:
         assert registrar.refresh(grid, FID, 10.0) == []
         assert registrar.refresh(grid, FID, 10.0) == []  # it is not asked again yet
-    assert len(lines) == (1 if away == "silent" else 2)
+    assert len(lines) == 1
     assert "none of 1 nodes registered (no answer within 10 s)" in lines[-1]
     assert "mods" not in lines[-1]  # nothing suggests a problem with the mods
     monkeypatch.setattr(grid, "get_node_ids", lambda: ids)

@@ -4,10 +4,11 @@ import copy
 import math
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Strategy
 
@@ -17,11 +18,14 @@ from fl_lowrank.flower.internals import ErrorCode, Run
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.nodes import registration, registry, sampling, waiting
 from fl_lowrank.strategies.nodes.forwarding import ForwardingGrid
-from fl_lowrank.strategies.nodes.lost_replies import LostReplyDetector
+from fl_lowrank.strategies.nodes.lost_replies import (
+    LostReplyDetector,
+    create_mod_probes,
+)
+from fl_lowrank.strategies.nodes.reply_watch import ReplyWatch
 from fl_lowrank.strategies.nodes.waiting import (
     ReplyCollector,
     await_delivery,
-    poll_replies,
     send_and_receive,
 )
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
@@ -82,16 +86,16 @@ def test_reply_sent_before_disconnecting_is_received(
     assert [reply.has_error() for reply in replies] == [False] * NUM_NODES
 
 
-def test_disconnection_reported_by_flower_becomes_an_error_reply(
+def test_a_request_to_a_disconnected_node_gets_an_error_reply(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Up to 1.42, Flower replies on the node's behalf or rejects the request."""
+    """Flower accepts a request to an offline node, but not to one that is gone."""
     grid = deployed(monkeypatch)
     requests = grid.requests()
     grid.network.offline.add(grid.network.node_ids[0])
     grid.network.gone.add(grid.network.node_ids[1])
     replies = list(send_and_receive(grid, requests))
-    assert grid.now == 0.0
+    assert grid.now == 10.0
     errors = {r.metadata.reply_to_message_id for r in replies if r.has_error()}
     assert errors == {request.metadata.message_id for request in requests[:2]}
     assert len(replies) == NUM_NODES
@@ -311,11 +315,11 @@ def test_an_expired_request_is_given_up_in_all_wrappers(deployed, monkeypatch) -
 
     grid = deployed(monkeypatch, {1: math.inf})
     requests = grid.requests()
-    ids = grid.push_messages(requests)
-    awaited = dict(zip(ids, requests, strict=True))
+    watch = ReplyWatch(ForwardingGrid(Inner(grid)))
+    ids = watch.push(requests)
     grid.now = requests[1].metadata.ttl + 1.0
-    replies = poll_replies(ForwardingGrid(Inner(grid)), awaited, None)
-    assert (len(replies), given_up, awaited) == (NUM_NODES, [ids[1]], {})
+    replies = watch.pull(ids)
+    assert (len(replies), given_up, watch.list_waiting()) == (NUM_NODES, [ids[1]], [])
 
 
 def test_a_wait_polls_again_before_a_request_expires(deployed, monkeypatch) -> None:
@@ -334,10 +338,12 @@ def test_a_wait_ends_with_the_last_reply(deployed, monkeypatch) -> None:
     assert grid.now == 2.0
 
 
-@pytest.mark.usefixtures("deployed")
-def test_flowers_other_grids_are_polled_at_their_own_interval(monkeypatch) -> None:
+def test_flowers_other_grids_are_polled_at_their_own_interval(
+    deployed, monkeypatch
+) -> None:
     class Simulation(Network):
         send_and_receive = Grid.send_and_receive  # of Flower, but not of HttpGrid
+        get_node_ids = deployed.get_node_ids
         pull_interval = 0.125
 
     grid = Simulation(monkeypatch, {1: 0.2})
@@ -402,11 +408,12 @@ def test_probe_does_not_mark_a_later_message_as_lost() -> None:
     training, evaluation = (
         Message(RecordDict(), grid.node_ids[0], kind) for kind in ("train", "evaluate")
     )
-    detector = LostReplyDetector(grid, lambda node: True)
+    training.content["config"] = ConfigRecord({REQUEST_KEY: b""})
+    detector = LostReplyDetector(grid, partial(create_mod_probes, grid))
     for now in (0.0, 61.0):
-        assert not detector.find_lost({"training": training}, now)
+        assert not detector.find_lost({"training": training}, {"training"}, now)
     assert [m.direction for m in grid.messages] == ["down", "up"]  # the probe
-    assert not detector.find_lost({"evaluation": evaluation}, 62.0)
+    assert not detector.find_lost({"evaluation": evaluation}, {"evaluation"}, 62.0)
 
 
 @pytest.mark.parametrize(

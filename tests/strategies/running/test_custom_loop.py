@@ -88,3 +88,13 @@ def test_a_method_replaced_on_the_inner_strategy_gets_every_reply(make, caplog):
     train(strategy, num_rounds=1)
     assert len(hook.call_args.args[1]) == NUM_NODES
     assert "was replaced" not in caplog.text
+
+
+def test_a_start_may_name_a_class_that_only_type_checkers_import() -> None:
+    class Annotated(FedAvg):
+        def start(self, grid: OnlyForTypeCheckers, *args, **options):  # noqa: F821
+            return super().start(grid, *args, **options)
+
+    strategy = Compressed(Annotated())
+    train(strategy, num_rounds=1)
+    assert strategy.ledger.bytes_of(direction="up") > 0

@@ -37,8 +37,7 @@ def test_results_equal_those_of_flowers_loop(num_rounds: int) -> None:
     expected = FedAvg().start(grid, initial_arrays(), num_rounds)
     found, saved = run(num_rounds)
     assert saved == num_rounds + 1
-    # From 1.43 on, Flower returns the initial arrays after zero rounds.
-    assert found.arrays == (expected.arrays if num_rounds else ArrayRecord())
+    assert found.arrays == expected.arrays
     assert found.train_metrics_clientapp == expected.train_metrics_clientapp
     assert found.evaluate_metrics_clientapp == expected.evaluate_metrics_clientapp
 

@@ -169,11 +169,9 @@ def test_late_messages_expire() -> None:
 
 
 def test_crash_before_save_loses_reply_and_state() -> None:
-    """The SuperNode detects the crash, and sends an error reply."""
+    """Flower sends no error reply."""
     grid = scripted(Fault(crash="before_save"))
-    (error,) = [reply for reply in exchange(grid) if reply.has_error()]
-    assert error.error.code == ErrorCode.CLIENT_APP_CRASHED
-    assert error.metadata.src_node_id == grid.node_ids[0]
+    assert summarize(exchange(grid)) == [("1", 1, 1)]
     assert calls_saved(grid) == [0, 1]
     assert grid.counts()[EventKind.CRASHED_BEFORE_SAVE] == 1
     assert summarize(exchange(grid)) == [("2", 0, 1), ("2", 1, 2)]
@@ -205,7 +203,7 @@ def test_state_stays_lost_when_the_same_call_crashes() -> None:
 
 
 @pytest.mark.parametrize("cause", ["fault", "attribute"])
-def test_offline_node_gets_flowers_error_from_the_superlink(cause: str) -> None:
+def test_offline_node_sends_no_reply(cause: str) -> None:
     grid = scripted(Fault(offline=cause == "fault"))
     if cause == "attribute":
         grid.offline.add(grid.node_ids[0])
@@ -213,12 +211,7 @@ def test_offline_node_gets_flowers_error_from_the_superlink(cause: str) -> None:
     assert (grid.node_ids[0] in listed) == (cause == "fault")
     request_ids: list[str] = []
     grid.on_request = lambda message: request_ids.append(message.metadata.message_id)
-    replies = exchange(grid)
-    (error,) = [reply for reply in replies if reply.has_error()]
-    assert error.error.code == ErrorCode.NODE_UNAVAILABLE
-    assert error.metadata.src_node_id == SUPERLINK_NODE_ID
-    sent_to = {m.message_id: m.node_id for m in grid.messages if m.direction == "down"}
-    assert sent_to[error.metadata.reply_to_message_id] == grid.node_ids[0]
+    assert summarize(exchange(grid)) == [("1", 1, 1)]
     assert len(request_ids) == 1
     assert calls_saved(grid) == [0, 1]
     assert grid.counts()[EventKind.UNREACHABLE] == 1
@@ -226,13 +219,13 @@ def test_offline_node_gets_flowers_error_from_the_superlink(cause: str) -> None:
     assert summarize(exchange(grid)) == [("2", 0, 1), ("2", 1, 2)]
 
 
-def test_nodes_that_have_left_get_one_error_without_a_request() -> None:
+def test_requests_to_nodes_that_have_left_are_rejected() -> None:
     grid = LoopbackGrid(counting_app(), 4)
     grid.gone = set(grid.node_ids[:2])
     assert set(grid.get_node_ids()) == set(grid.node_ids[2:])
-    (error,) = [reply for reply in exchange(grid) if reply.has_error()]
-    assert error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
-    assert error.metadata.reply_to_message_id == ""
+    ids = grid.push_messages([Message(RecordDict(), n, "train") for n in grid.node_ids])
+    assert list(map(bool, ids)) == [False, False, True, True]
+    assert [reply.has_error() for reply in grid.pull_messages(ids)] == [False, False]
     assert calls_saved(grid) == [0, 0, 1, 1]
 
 
@@ -242,8 +235,7 @@ def test_late_request_to_an_offline_node_is_lost() -> None:
     )
     grid = LoopbackGrid(counting_app(), 1, faults=faults)
     assert exchange(grid) == []
-    (reply,) = exchange(grid)
-    assert reply.error.code == ErrorCode.NODE_UNAVAILABLE
+    assert exchange(grid) == []
     assert calls_saved(grid) == [0]
 
 
@@ -252,23 +244,19 @@ def test_killed_client_does_not_even_report_its_exception() -> None:
     grid = LoopbackGrid(ClientApp(), 1, faults=faults)
     logging.getLogger("fl_lowrank.tools.testing.node").disabled = True
     try:
-        codes = [exchange(grid)[0].error.code for _ in range(2)]
+        codes = [[reply.error.code for reply in exchange(grid)] for _ in range(2)]
     finally:
         logging.getLogger("fl_lowrank.tools.testing.node").disabled = False
-    assert codes == [
-        ErrorCode.CLIENT_APP_CRASHED,
-        ErrorCode.CLIENT_APP_RAISED_EXCEPTION,
-    ]
+    assert codes == [[], [ErrorCode.CLIENT_APP_RAISED_EXCEPTION]]
 
 
-def test_reply_becomes_an_error_if_its_node_leaves_before_the_pull() -> None:
+def test_reply_arrives_although_its_node_leaves_before_the_pull() -> None:
     grid = LoopbackGrid(counting_app(), 2)
     requests = [Message(RecordDict(), node_id, "train") for node_id in grid.node_ids]
     message_ids = grid.push_messages(requests)
     grid.offline.add(grid.node_ids[0])
     replies = grid.pull_messages(message_ids)
-    (error,) = [reply.error for reply in replies if reply.has_error()]
-    assert error.code == ErrorCode.NODE_UNAVAILABLE
+    assert [reply.has_error() for reply in replies] == [False, False]
     assert calls_saved(grid) == [1, 1]
     grid.offline.clear()
     assert grid.pull_messages(message_ids) == []

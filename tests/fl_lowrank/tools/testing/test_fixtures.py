@@ -198,6 +198,5 @@ def test_new_process_reports_exceptions_and_crashes(federation: Federation) -> N
     assert "calls" in grid.contexts[grid.node_ids[0]].state
 
     grid = federation(stateful_app(lambda: os._exit(9)), 1, new_process=True)
-    (reply,) = grid.send_and_receive([request_of(grid)])
-    assert reply.error.code == ErrorCode.CLIENT_APP_CRASHED
+    assert grid.send_and_receive([request_of(grid)]) == []
     assert "calls" not in grid.contexts[grid.node_ids[0]].state

@@ -340,14 +340,14 @@ def test_push_and_pull_in_two_steps() -> None:
     assert grid.pull_messages(ids) == []
 
 
-def test_pull_messages_accepts_the_keywords_of_all_flower_versions() -> None:
+def test_pull_messages_accepts_both_of_flowers_keywords() -> None:
     grid = LoopbackGrid(echo_app(), 4)
     ids = grid.push_messages(requests(grid))
     assert len(grid.pull_messages(message_ids=ids[:1])) == 1
     assert len(grid.pull_messages(reply_to_message_ids=ids[:2])) == 1
     assert grid.pull_messages(reply_to_message_ids=[]) == []
     with pytest.raises(TypeError, match="found both"):
-        grid.pull_messages(ids, reply_to_message_ids=ids)
+        grid.pull_messages(ids, message_ids=ids)
     assert len(grid.pull_messages()) == 2
 
 
@@ -405,26 +405,16 @@ def test_misuse_is_rejected() -> None:
         grid.send_and_receive(requests(grid))
 
 
-def test_sending_an_expired_request_raises_as_in_deployment() -> None:
+def test_an_expired_request_gets_no_reply() -> None:
     offset = [0.0]
     grid = LoopbackGrid(echo_app(), 1, clock=lambda: time.time() + offset[0])
     batch = requests(grid, ttl=60.0)
     offset[0] = 61.0
-    with pytest.raises(ValueError, match="HTTP 500"):
-        grid.send_and_receive(batch)
-
-
-def test_request_that_expires_in_flight_gets_flowers_error() -> None:
-    times = iter([0.0])  # the clock jumps by 61 s after the request is sent
-    grid = LoopbackGrid(echo_app(), 1, clock=lambda: time.time() + next(times, 61.0))
-    (request,) = requests(grid, ttl=60.0)
-    (reply,) = grid.send_and_receive([request])
-    assert reply.error.code == ErrorCode.MESSAGE_UNAVAILABLE
-    assert reply.metadata.reply_to_message_id == request.metadata.message_id
+    assert grid.send_and_receive(batch) == []
     assert grid.counts() == {EventKind.REQUEST_EXPIRED: 1}
 
 
-def test_a_reply_that_comes_after_the_deadline_is_replaced_by_flowers_error() -> None:
+def test_a_reply_that_comes_after_the_deadline_is_dropped() -> None:
     offset = [0.0]
     grid = LoopbackGrid(echo_app(), 1, clock=lambda: time.time() + offset[0])
 
@@ -432,8 +422,7 @@ def test_a_reply_that_comes_after_the_deadline_is_replaced_by_flowers_error() ->
         offset[0] = 61.0
 
     grid.on_request = take_long
-    (reply,) = grid.send_and_receive(requests(grid, ttl=60.0))
-    assert reply.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+    assert grid.send_and_receive(requests(grid, ttl=60.0)) == []
     assert grid.counts()[EventKind.REPLY_EXPIRED] == 1
     assert grid.counts()[EventKind.HANDLED] == 1
 

@@ -5,7 +5,6 @@ import pytest
 from flwr.app import Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.flower.internals import ErrorCode
 from fl_lowrank.strategies import Compressed, FedBuff
 from fl_lowrank.tools.testing import LOST, Fault, Federation, ScriptedFaults, TimedGrid
 from tests.support.small_runs import app_of, record_of, train
@@ -81,8 +80,7 @@ def test_lost_message_is_awaited_until_its_ttl_expires(
     faults = ScriptedFaults({(1, 0): Fault(reply=LOST)})
     grid = federation(CLIENTS, 2, seconds=10.0, faults=faults)
     ids = grid.push_messages(make_requests(grid, 0, ttl=60.0))
-    (error,) = grid.pull_messages(ids)
-    assert error.error.code == ErrorCode.MESSAGE_UNAVAILABLE
+    assert grid.pull_messages(ids) == []
     assert grid.now == pytest.approx(60.0, abs=0.1)
 
 

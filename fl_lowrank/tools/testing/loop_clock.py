@@ -1,0 +1,55 @@
+"""Lets Flower's ``Strategy.start`` wait on the clock of a test grid.
+
+Flower's loop calls ``monotonic`` and ``sleep`` itself. Their replacements use the real
+clock unless the loop polls a test grid, directly or through wrappers.
+"""
+
+import math
+import time
+from importlib import import_module
+
+from ...flower.polling_loop import LOOP_MODULE, find_polling_loop
+
+
+class LoopClock:
+    """The virtual time of a test grid, on which computing takes no time."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+
+    def find_deadline(self) -> float:
+        """Return until when Flower's loop polls this clock's grid, if it does."""
+        loop = find_polling_loop()
+        return loop.deadline if loop and _find_clock() is self else math.inf
+
+    def pause(self) -> None:
+        """Pause between two polls. No further reply comes, so the wait ends."""
+        self.now = self.find_deadline()
+
+
+class PulledClock(LoopClock):
+    """A clock that its grid advances during a pull, to the next event."""
+
+    def pause(self) -> None:
+        """Do nothing, since the next pull waits."""
+
+
+def _find_clock() -> LoopClock | None:
+    loop = find_polling_loop()
+    clock = getattr(loop.grid, "loop_clock", None) if loop else None
+    return clock if isinstance(clock, LoopClock) else None
+
+
+def _monotonic() -> float:
+    clock = _find_clock()
+    return time.monotonic() if clock is None else clock.now
+
+
+def _sleep(seconds: float) -> None:
+    if (clock := _find_clock()) is None:
+        time.sleep(seconds)
+    else:
+        clock.pause()
+
+
+vars(import_module(LOOP_MODULE)).update(monotonic=_monotonic, sleep=_sleep)

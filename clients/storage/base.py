@@ -38,7 +38,8 @@ class Slot(ABC):
         The state as last saved; None if there is none, or if it is unreadable.
     """
 
-    memory: lazy_types.ClientState | None
+    # A dataclass evaluates its annotations, which would import PyTorch.
+    memory: "lazy_types.ClientState | None"  # noqa: UP037
 
     @abstractmethod
     def save(self, client_state: lazy_types.ClientState) -> None:

@@ -171,8 +171,7 @@ class ContextHome(Home):
 
 @dataclass
 class _ContextSlot(Slot):
-    # A dataclass evaluates its annotations, which would import PyTorch.
-    memory: "lazy_types.ClientState | None"  # noqa: UP037
+    memory: "lazy_types.ClientState | None"  # noqa: UP037 - see `Slot`
     context: Context
     key: str
 

@@ -13,6 +13,7 @@ from flwr.serverapp import ServerApp
 
 from fl_lowrank.flower.coalescing import find_tied_arrays
 from fl_lowrank.flower.internals import ErrorCode
+from fl_lowrank.flower.polling_loop import find_polling_loop
 from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.tools.testing.channel import Packet
@@ -35,8 +36,9 @@ _LATE = "the client alone took longer than the app's timeout"
 class PairedGrid(LoopbackGrid):
     """Runs clients in turn, with the timeouts of clients that work in parallel.
 
-    A reply is late only if its own client has exceeded the timeout. ``options`` go to
-    `LoopbackGrid`.
+    A reply is late only if its own client has exceeded the timeout: that of
+    `send_and_receive`, of Flower's ``Strategy.start``, or the request's time-to-live.
+    ``options`` go to `LoopbackGrid`.
     """
 
     def __init__(
@@ -50,7 +52,7 @@ class PairedGrid(LoopbackGrid):
         self._sent: dict[str, tuple[Metadata, float]] = {}  # with their timeouts
         self._refused_timeouts: dict[object, float] = {}
         self._queue = deque[tuple[Packet, Counter[int]]]()
-        self._timeout = math.inf
+        self._timeout: float | None = None  # of a running `send_and_receive`
         self._waited = 0.0
         self._last_poll = -math.inf
         self._charged = 0.0
@@ -75,14 +77,11 @@ class PairedGrid(LoopbackGrid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Send messages and return their replies; as in Flower, without late ones."""
-        if timeout is None:
-            return super().send_and_receive(messages)
-        self._timeout = timeout
+        self._timeout = math.inf if timeout is None else timeout
         try:
-            replies = super().send_and_receive(messages)
+            return super().send_and_receive(messages)
         finally:
-            self._timeout = math.inf
-        return [x for x in replies if not (x.has_error() and x.error.reason == _LATE)]
+            self._timeout = None
 
     def collect(
         self, wanted: Callable[[Metadata], bool], message_ids: Iterable[str]
@@ -94,7 +93,17 @@ class PairedGrid(LoopbackGrid):
         while self._queue:
             super()._deliver(*self._queue.popleft())
         self._mailbox += self._up.pop_arrivals(self.exchange)
-        return super().collect(wanted, message_ids)
+        replies = super().collect(wanted, message_ids)
+        if self._find_timeout() == math.inf:
+            return replies  # only an error ends the wait for an expired request
+        return [x for x in replies if not (x.has_error() and x.error.reason == _LATE)]
+
+    def _find_timeout(self) -> float:
+        """Return for how long the caller waits for replies."""
+        if self._timeout is not None:
+            return self._timeout
+        loop = find_polling_loop()
+        return math.inf if loop is None or loop.timeout is None else loop.timeout
 
     def _deliver(self, packet: Packet, attempts: Counter[int]) -> None:
         self._queue.append((packet, attempts))
@@ -119,7 +128,7 @@ class PairedGrid(LoopbackGrid):
             call = self._recorder.add_call(message, self._index[node_id], self.exchange)
             call.bytes_down, call.overhead = self._measure(message, len(data), "down")
             self._calls[message.metadata.message_id] = call
-            timeout = min(self._timeout, message.metadata.ttl)
+            timeout = min(self._find_timeout(), message.metadata.ttl)
             timeout = self._refused_timeouts.pop(call.key, timeout)
             self._sent[message.metadata.message_id] = message.metadata, timeout
         else:

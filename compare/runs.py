@@ -79,7 +79,8 @@ def compare_app(
     Objects reach these processes through cloudpickle, with the globals that they use.
 
     A timeout counts only a client's own time, not its wait for the others. A late
-    client is not interrupted, but its reply is dropped. The copy of the folder omits
+    client is not interrupted, but its reply is dropped. A loop that polls until a
+    deadline of its own gets every reply, in all runs. The copy of the folder omits
     ``.git`` and virtual environments. If the main script's path is absolute or leads
     out of the working directory, the scripts run in the main script's folder. On
     Windows without the right to create symbolic links, a shared folder is copied, and a

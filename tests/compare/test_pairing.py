@@ -5,7 +5,7 @@ import time
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Error, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.common import Parameters
@@ -20,7 +20,7 @@ from fl_lowrank.compare.legacy import run_server
 from fl_lowrank.compare.pairing import DEFAULTS, Pairing
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies import overrides as server_overrides
-from tests.compare.app import answer, create_model
+from tests.compare.app import Client, answer, create_model
 from tests.support.clock import Clock
 from tests.support.small_runs import app_of, record_of
 
@@ -100,6 +100,59 @@ def test_a_client_that_is_too_slow_by_itself_is_late(answer_slowly):
         grid = pairing.connect(answer_slowly, 1)
         assert grid.send_and_receive(create_messages(grid), timeout=200) == []
     assert "timeout" in pairing.record.failures[0]
+
+
+class OwnLoop(FedAvg):
+    def start(self, grid, initial_arrays):
+        for round_ in (1, 2):
+            messages = self.configure_train(
+                round_, initial_arrays, ConfigRecord(), grid
+            )
+            self.aggregate_train(round_, grid.send_and_receive(messages, timeout=200))
+
+
+class OwnTimeout(FedAvg):
+    def start(self, grid, initial_arrays):
+        return super().start(grid, initial_arrays, 2, timeout=200)
+
+
+@pytest.mark.parametrize("settings", [None, {"preset": "default"}])
+@pytest.mark.parametrize("form", ["flower", "own start", "own loop", "grid", "legacy"])
+def test_every_run_drops_the_client_that_exceeds_the_timeout(
+    form, settings, monkeypatch
+):
+    clock = Clock(monkeypatch)
+    aggregated = []
+
+    def fit(self, parameters, config):
+        clock.advance(300 if self.index == 0 else 150)
+        return [parameters[0] / 2], 1, {}
+
+    def aggregate(self, round_, replies, *failures):
+        aggregated.append(len(list(replies)))
+        return None, {} if failures else None
+
+    monkeypatch.setattr(Client, "fit", fit)
+    monkeypatch.setattr(FedAvg, "aggregate_train", aggregate)
+    monkeypatch.setattr(legacy.FedAvg, "aggregate_fit", aggregate)
+    arrays = ArrayRecord(create_model())
+    with Pairing(settings, 0) as pairing:
+        app = answer
+        if form == "legacy":
+            app = ClientApp(lambda context: Client(context).to_client())
+        grid = pairing.connect(app, 3)
+        if form == "legacy":
+            strategy = legacy.FedAvg(fraction_evaluate=0)
+            run_server(grid, {"strategy": strategy, "config": ServerConfig(2, 200)})
+        elif form in ("flower", "grid"):
+            if form == "grid":
+                grid = CompressedGrid(grid)
+            FedAvg(1, 0).start(grid, arrays, 2, timeout=200)
+        else:
+            (OwnTimeout if form == "own start" else OwnLoop)(1, 0).start(grid, arrays)
+    assert aggregated == [2, 2]
+    late = [call.key for call in pairing.record.calls if call.failure]
+    assert late == [(1, 0, "train"), (2, 0, "train")]
 
 
 def test_a_request_that_is_sent_again_keeps_its_round_and_timeout():

@@ -19,6 +19,7 @@ from ..numerics.entries import require_real
 from ..runtime import extras
 
 if TYPE_CHECKING:
+    # Annotations quote this name, or `inspect.signature` would raise NameError.
     import networkx as nx
 
 type Edge = tuple[int, int]
@@ -75,7 +76,7 @@ class Topology:
             )
             raise SettingError(msg)
 
-    def to_networkx(self) -> nx.Graph:
+    def to_networkx(self) -> "nx.Graph":  # noqa: UP037
         """Convert the topology to a networkx graph."""
         graph = networkx().Graph()
         graph.add_nodes_from(range(self.num_nodes))
@@ -149,7 +150,7 @@ class Topology:
         return float(torch.linalg.eigvalsh(self.laplacian())[1])
 
 
-def from_networkx(graph: nx.Graph) -> Topology:
+def from_networkx(graph: "nx.Graph") -> Topology:  # noqa: UP037
     """Create a topology from a networkx graph.
 
     Vertices labeled 0 to n - 1 keep their numbers; other labels are numbered in

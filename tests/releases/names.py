@@ -111,7 +111,7 @@ def _list_positional_only(words: list[str]) -> list[str]:
 
 def list_breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
     """Yield the reasons why a call that was valid would fail, or mean another thing."""
-    if old is None:
+    if old is None or "boundary=None" in old:  # an enum's signature is Python's own
         return
     if new is None:
         yield "can no longer be called"

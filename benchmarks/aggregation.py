@@ -5,7 +5,7 @@ parameters. It averages them uncompressed with Flower's ``FedAvg``, and compress
 `Compressed` does. Reading (entropy decoding and validation) and adding are timed
 separately, and also interleaved per reply as on a real server. Interleaving is slower,
 because each phase evicts the other's data from the CPU cache. Times are CPU times on
-one thread, the best of several repetitions.
+one thread, the best of several repetitions. ``--copies`` makes the model larger.
 
 Peak RAM is measured in a separate process, on top of the RAM that holds the replies, in
 multiples of the float32 model. It is reported up to the point where Flower's strategy
@@ -43,6 +43,7 @@ from fl_lowrank.strategies.aggregation.round import Round
 from fl_lowrank.strategies.incoming.matching import PendingRequest
 from fl_lowrank.strategies.running.run import Run
 from fl_lowrank.tools.testing.transport import become_server
+from fl_lowrank.wire.payloads import Layout, num_bytes
 from fl_lowrank.wire.requests import STYPE, Reply
 
 NUM_CLIENTS = 100
@@ -91,23 +92,25 @@ class Row:
         return too_slow or self.peak_models > MAX_MODELS
 
 
-def update(seed: int) -> dict[str, torch.Tensor]:
+def update(seed: int, layout: Layout) -> dict[str, torch.Tensor]:
     """Generate a random update of the network."""
     generator = torch.Generator().manual_seed(seed)
     return {
-        name: torch.randn(t.shape, generator=generator) for name, t in LAYOUT.items()
+        name: torch.randn(t.shape, generator=generator) for name, t in layout.items()
     }
 
 
-LAYOUT = layout_of(cnn_arrays().to_torch_state_dict())
-MODEL_BYTES = 4 * sum(t.numel for t in LAYOUT.values())
+def create_layout(copies: int) -> Layout:
+    """Return the layout of a model that holds the network's arrays several times."""
+    layout = layout_of(cnn_arrays().to_torch_state_dict())
+    return {f"{i}.{name}": t for i in range(copies) for name, t in layout.items()}
 
 
-def replies(text: str) -> list[bytes]:
+def replies(text: str, layout: Layout) -> list[bytes]:
     """Compress the clients' updates."""
     codec = ModelCodec(text)
     different = [
-        codec.encode(update(i), {}, fll.rng.stream(1, i))[0]
+        codec.encode(update(i, layout), {}, fll.rng.stream(1, i))[0]
         for i in range(_NUM_DIFFERENT)
     ]
     return different * (NUM_CLIENTS // _NUM_DIFFERENT)
@@ -121,20 +124,18 @@ def message_of(client: int, arrays: ArrayRecord) -> Message:
     return Message(content, reply_to=request)
 
 
-def dense_replies() -> list[Message]:
+def dense_replies(layout: Layout) -> list[Message]:
     """Return the clients' models as uncompressed Flower messages."""
     return [
-        message_of(i, ArrayRecord(update(i % _NUM_DIFFERENT)))
+        message_of(i, ArrayRecord(update(i % _NUM_DIFFERENT, layout)))
         for i in range(NUM_CLIENTS)
     ]
 
 
-def read(sums: UpdateSum, data: Sequence[bytes]) -> list[ParsedUpdate]:
+def read(data: Sequence[bytes], layout: Layout) -> list[ParsedUpdate]:
     """Decode and check the bytes of the updates."""
-    return [
-        _raise_if_error(found)
-        for found in sums.parse_updates(split_update(one, LAYOUT) for one in data)
-    ]
+    parsed = UpdateSum(layout).parse_updates(split_update(x, layout) for x in data)
+    return list(map(_raise_if_error, parsed))
 
 
 def _raise_if_error(found: ParsedUpdate | CompressionError) -> ParsedUpdate:
@@ -143,21 +144,18 @@ def _raise_if_error(found: ParsedUpdate | CompressionError) -> ParsedUpdate:
     return found
 
 
-def add(sums: UpdateSum, messages: Sequence[ParsedUpdate]) -> None:
+def add(sums: UpdateSum, messages: Iterable[ParsedUpdate]) -> None:
     """Add updates that have been read."""
     for i, message in enumerate(messages):
         sums.add_update(str(i), message)
-    sums.finalize()
+    dict(sums.finalize()[0])  # a large model is summed on access
 
 
-def read_and_add(data: Sequence[bytes]) -> None:
+def read_and_add(data: Sequence[bytes], layout: Layout) -> None:
     """Read and add one reply after the other, as a server does in each round."""
-    sums = UpdateSum(LAYOUT)
-    for i, found in enumerate(
-        sums.parse_updates(split_update(one, LAYOUT) for one in data)
-    ):
-        sums.add_update(str(i), _raise_if_error(found))
-    sums.finalize()
+    sums = UpdateSum(layout)
+    parsed = sums.parse_updates(split_update(x, layout) for x in data)
+    add(sums, map(_raise_if_error, parsed))
 
 
 class PeakRecordingFedAvg(FedAvg):
@@ -173,13 +171,13 @@ class PeakRecordingFedAvg(FedAvg):
         return super().aggregate_train(server_round, replies)
 
 
-def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
+def server_round(text: str, layout: Layout, inner: FedAvg) -> Callable[[], object]:
     """Return a function that aggregates a round's replies as `Compressed` does."""
     feedback_state = ServerFeedbackState(feedbacks.named("ef"))
-    arrays = ArrayRecord(update(0))
+    arrays = ArrayRecord(update(0, layout))
     sent = SentModel({"arrays": arrays})
     matched, template = [], replace(REQUEST_TEMPLATE, codec=text)
-    for i, lossy in enumerate(replies(text)):
+    for i, lossy in enumerate(replies(text, layout)):
         request = feedback_state.open_request(str(i), template)
         exact, _ = ModelCodec("identity()").encode({}, {}, fll.rng.stream(0))
         packed = Reply.to(request, update_id=i + 1, lossy=lossy, exact=exact).pack()
@@ -198,7 +196,7 @@ def server_round(text: str, inner: FedAvg) -> Callable[[], object]:
     return run
 
 
-def peak_models(text: str) -> tuple[float, float]:
+def peak_models(text: str, layout: Layout) -> tuple[float, float]:
     """Run one round on the server; return two RAM peaks, on top of the replies.
 
     Both are in multiples of the model size: the peak until Flower's strategy receives
@@ -207,32 +205,34 @@ def peak_models(text: str) -> tuple[float, float]:
     torch.set_num_threads(1)
     become_server(1)
     inner = PeakRecordingFedAvg()
-    run = server_round(text, inner)
+    run = server_round(text, layout, inner)
     gc.collect()
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before = measure_peak_bytes()
     run()
     after = measure_peak_bytes()
-    return (inner.peak - before) / MODEL_BYTES, (after - before) / MODEL_BYTES
+    model_bytes = num_bytes(layout)
+    return (inner.peak - before) / model_bytes, (after - before) / model_bytes
 
 
-def measure(texts: Sequence[str], turns: int) -> list[Row]:
+def measure(texts: Sequence[str], turns: int, copies: int = 1) -> list[Row]:
     """Time the compressors, and measure each one's RAM in a separate process."""
     become_server(1)
-    dense = dense_replies()
+    layout = create_layout(copies)
+    dense = dense_replies(layout)
     actions: dict[str, Callable[[], object]] = {
         "dense": lambda: FedAvg().aggregate_train(1, dense)
     }
     for text in texts:
-        data, sums = replies(text), UpdateSum(LAYOUT)
-        messages = read(sums, data)
-        actions[f"read {text}"] = partial(read, sums, data)
+        data, sums = replies(text, layout), UpdateSum(layout)
+        messages = read(data, layout)
+        actions[f"read {text}"] = partial(read, data, layout)
         actions[f"add {text}"] = partial(add, sums, messages)
-        actions[f"both {text}"] = partial(read_and_add, data)
+        actions[f"both {text}"] = partial(read_and_add, data, layout)
     best = time_round_robin(actions, turns)
     context = multiprocessing.get_context("spawn")
     with context.Pool(1, maxtasksperchild=1) as pool:
-        peaks = pool.map(peak_models, texts, chunksize=1)
+        peaks = pool.map(partial(peak_models, layout=layout), texts, chunksize=1)
     return [
         Row(text, *(best[f"{a} {text}"] for a in _PARTS), best["dense"], *peak)
         for text, peak in zip(texts, peaks, strict=True)
@@ -290,11 +290,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default=5,
         help="number of repetitions; the fastest one is reported",
     )
+    parser.add_argument(
+        "--copies",
+        type=int,
+        default=1,
+        help="number of times that the model holds the network's arrays, of 5.9 MB",
+    )
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
     console = Console(width=None if sys.stdout.isatty() else 100)
     with quiet():
-        rows = measure(options.methods, options.turns)
+        rows = measure(options.methods, options.turns, options.copies)
     show(rows, console)
     missed = [row.text for row in rows if row.missed]
     if missed:

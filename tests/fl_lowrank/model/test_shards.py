@@ -228,6 +228,29 @@ def test_sum_of_differently_sharded_updates(monkeypatch: pytest.MonkeyPatch) -> 
     assert not sums._sums._vectors
 
 
+@pytest.mark.parametrize(("num_layers", "decodes_again"), [(8, False), (9, True)])
+def test_only_a_model_of_many_shards_is_decoded_again(
+    num_layers: int, decodes_again: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    update = dict(list(make_update().items())[: 2 * num_layers])
+    layout = layout_of(update)
+    data, _ = ModelCodec("ecsq(nmse=0.1)").encode(update, {}, Rng(0))
+    decoded = ModelCodec.decode(data, layout)
+    reads, read = Counter(), Part.payload
+    monkeypatch.setattr(Part, "payload", lambda x: reads.update([x.names]) or read(x))
+    sums = UpdateSum(layout)
+    for client in range(20):  # more than the buffer holds
+        sums.add_update(str(client), sums.parse_update(data))
+    total, _ = sums.finalize()
+    for name in layout:
+        expected = 20 * decoded[name].double()
+        torch.testing.assert_close(total[name], expected, rtol=1e-5, atol=1e-4)
+        sums.release_buffer(name)
+    assert min(reads.values()) >= 20
+    assert (max(reads.values()) > 20) == decodes_again
+    assert not sums._sums._vectors
+
+
 def test_invalid_last_shard_is_rejected_before_summation() -> None:
     data, _ = ModelCodec("waterfill(ratio=0.03)").encode(make_update(), {}, Rng(0))
     body = open_sealed(data).take()

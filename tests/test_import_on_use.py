@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from typing import get_type_hints
+from typing import get_args, get_type_hints
 
 import pytest
 import torch
@@ -186,4 +186,5 @@ assert ray.get(actor.serve.remote(given, CompressionMod())) == (False, "fl-lowra
 
 def test_names_and_annotations_of_the_clients_resolve() -> None:
     assert set(clients.__all__) <= set(dir(clients))
-    assert "Tensor" in str(get_type_hints(CompressionMod.__init__)["gradient"])
+    alias, _ = get_args(get_type_hints(CompressionMod.__init__)["gradient"])
+    assert "Tensor" in str(alias.__value__)

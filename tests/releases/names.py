@@ -12,6 +12,7 @@ from annotationlib import Format
 from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
+from typing import TypeAliasType
 
 type Signature = list[str] | None
 
@@ -32,6 +33,8 @@ def _format_parameter(parameter: inspect.Parameter) -> str:
 
 def describe_signature(value: object) -> Signature:
     """Return the parameters of a function or class, without their annotations."""
+    if isinstance(value, TypeAliasType):
+        value = value.__value__
     if not callable(value):
         return None
     try:
@@ -111,7 +114,7 @@ def _list_positional_only(words: list[str]) -> list[str]:
 
 def list_breaking_changes(old: Signature, new: Signature) -> Iterator[str]:
     """Yield the reasons why a call that was valid would fail, or mean another thing."""
-    if old is None or "boundary=None" in old:  # an enum's signature is Python's own
+    if old is None:
         return
     if new is None:
         yield "can no longer be called"

@@ -1,5 +1,6 @@
-"""Deterministic subsampling of an array's entries, for cheap statistics."""
+"""Deterministic samples and projections of an array, for cheap statistics."""
 
+import hashlib
 import math
 from collections.abc import Mapping
 from functools import lru_cache
@@ -10,7 +11,10 @@ from numpy.typing import NDArray
 
 type Entries = NDArray[np.float64]
 type Arrays = Mapping[str, NDArray[Any]]
+#: A random projection of each array, which roughly preserves distances.
+type Projections = Mapping[str, Entries]
 
+PROJECTION_SIZE = 61  # a prime, so that the columns of a matrix do not line up
 GOLDEN = (math.sqrt(5.0) - 1.0) / 2.0  # its multiples are equidistributed modulo 1
 
 
@@ -46,3 +50,20 @@ def find_levels(x: NDArray[Any], most: int) -> NDArray[Any] | None:
         return None
     levels = np.union1d(levels, others)
     return levels if len(levels) <= most else None
+
+
+def project_array(x: NDArray[Any]) -> Entries:
+    """Add up the entries with random signs; unlike a sample, this misses no change."""
+    flat = x.reshape(-1)
+    count, extra = divmod(flat.size, PROJECTION_SIZE)
+    rows = flat[extra:].reshape(count, PROJECTION_SIZE)
+    with np.errstate(over="ignore", invalid="ignore"):
+        sums = np.einsum("i,ij", _draw_signs(count), rows, dtype=np.float64)
+        sums[:extra] += flat[:extra]
+    return np.where(np.isfinite(sums), sums, 0.0)
+
+
+@lru_cache(maxsize=64)
+def _draw_signs(count: int) -> NDArray[np.int8]:
+    noise = np.frombuffer(hashlib.shake_128().digest(count), np.int8)
+    return np.where(noise < 0, np.int8(-1), np.int8(1))

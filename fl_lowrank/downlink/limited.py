@@ -12,13 +12,14 @@ from ..model.lazy import NumpyViews
 from ..plan.downlink import Plans, apply_findings
 from ..plan.rules import ArrayPlan, Mode, Reason
 from ..plan.values import compute_squared_norm
+from ..sampling import Projections
 from ..types import Tensors
 from .delivery import Encoding, Sender
 from .delta import difference
 from .encoder import Delta
 from .precision import Precision
 from .store import History, Reference
-from .target import Projections, Target
+from .target import Target
 
 #: A small array is exact because that adds little to a usual message. In a cut one,
 #: that holds only up to so many entries.
@@ -45,6 +46,8 @@ class Cutter:
     @classmethod
     def start_from(cls, sender: Sender, base: Reference) -> Cutter | None:
         """Return the cutter for a stored reference; None if the target is unrelated."""
+        if sender.abandoned:  # the client would train the abandoned model meanwhile
+            return None
         delivery = replace(sender.delivery, created=[])
         sender = replace(sender, delivery=delivery, replays=False)
         matched = sender.match_layout(base, sender.store.read(base))

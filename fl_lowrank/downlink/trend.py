@@ -7,7 +7,8 @@ published, and never on replies.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from .target import Projections, Target
+from ..sampling import Projections
+from .target import Target
 
 #: A change that grows faster from round to round is taken for a jump, not for training.
 _MAX_GROWTH = 2.0

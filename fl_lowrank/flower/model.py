@@ -11,7 +11,8 @@ from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
 from ..plan.findings import identify_arrays
-from ..plan.values import compute_squared_norm, is_opaque
+from ..plan.values import compute_squared_norm
+from ..sampling import Projections, project_array
 from ..wire.framing import crc32
 from ..wire.manifest import Record
 from ..wire.payloads import TensorLayout
@@ -107,11 +108,6 @@ class Model:
             for r in self.records
         }
 
-    @cached_property
-    def has_opaque_arrays(self) -> bool:
-        """Whether an array holds text, or bytes in the app's own serialization."""
-        return any(map(is_opaque, self.views.values()))
-
     def list_complex(self) -> frozenset[str]:
         """Return the arrays whose views hold pairs of real values."""
         return frozenset(name for name, x in self.arrays.items() if is_complex(x))
@@ -131,6 +127,12 @@ class Model:
         """Identifies the arrays' names and bytes, whatever their order."""
         checksums = sorted((name, crc32(x.data)) for name, x in self.arrays.items())
         return sha256(repr(checksums).encode()).hexdigest()
+
+    @cached_property
+    def projections(self) -> Projections:
+        """A projection of each floating-point array, to compare other models with."""
+        views = self.views.items()
+        return {name: project_array(x) for name, x in views if x.dtype.kind == "f"}
 
     @cached_property
     def norm(self) -> float:

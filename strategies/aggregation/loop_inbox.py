@@ -73,6 +73,7 @@ class LoopInbox(Inbox):
                 staged.append(answer.staged_update)
             self.record_accepted(answer)
             build_unread_arrays(message.content.array_records)
+            self.record_for_noise(answer, message.content.array_records)
             # Otherwise the server would hold every model twice.
             answer.update = answer.exact = {}
             last = answer

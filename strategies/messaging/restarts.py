@@ -1,0 +1,170 @@
+"""Notices that an app abandons its training for an earlier model or for new weights.
+
+A client's residual and its reference then hold traces of the abandoned rounds, perhaps
+of data that a site has deleted. The server compares the models, because clients receive
+only approximations of them.
+
+Models that training has derived from each other form a *series*. A run may have several
+at a time, as for clusters of clients. A client restarts when it is to train a model of
+another series than its last one, or an earlier model.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Self
+
+from fl_lowrank.downlink.precision import is_unrelated
+from fl_lowrank.downlink.target import Target
+from fl_lowrank.flower.model import Model
+from fl_lowrank.sampling import Projections
+
+#: A return is noticed to the run's first model, and to so many of the latest ones.
+_MAX_MODELS = 4096
+#: Beside its client's own series, a model is compared with so many of the latest ones.
+_MAX_COMPARISONS = 8
+
+
+class Place(NamedTuple):
+    """A model's series, and its position among all models of the run."""
+
+    series: int = 0
+    position: int = 0
+
+
+@dataclass
+class RestartTracker:
+    """Follows the models that the app sends for training, and who has trained which.
+
+    Attributes
+    ----------
+    positions : dict
+        The position of each model, by the beginning of its digest.
+    series : dict
+        The last arrays of each series that a client is still on, the latest last.
+    clients : dict
+        The place of the model that each client was last sent to train.
+    latest : Place
+        Of the last model.
+    trained : set of str
+        The arrays that have ever changed from one model to the next.
+    has_several : bool
+        Whether the run has shown several models at a time, or in turns. An earlier
+        model then restarts only the clients that have trained a later one.
+    """
+
+    positions: dict[str, int] = field(default_factory=dict)
+    series: dict[int, Projections] = field(default_factory=lambda: {0: {}})
+    clients: dict[str, Place] = field(default_factory=dict)
+    latest: Place = field(default_factory=Place)
+    trained: set[str] = field(default_factory=set)
+    has_several: bool = False
+    _num_series: int = 1
+    _round: int = 0
+    _places: dict[str, Place] = field(default_factory=dict)  # of that round's models
+
+    def is_placed(self, model: Model, round_: int) -> bool:
+        """Return whether `place_model` has seen a model in this round."""
+        return round_ == self._round and _abbreviate(model) in self._places
+
+    def place_model(
+        self,
+        target: Target,
+        round_: int,
+        client: str,
+        mean_reply: Projections,
+        *,
+        is_refactored: bool,
+    ) -> bool:
+        """Find the series of a round's model; return whether it begins a new one.
+
+        ``client`` is its first recipient. A model that resembles the ``mean_reply``, or
+        that ``is_refactored``, continues the training however far it has moved.
+        """
+        if round_ != self._round:
+            self._round, self._places = round_, {}
+            used = {self.latest.series, *(p.series for p in self.clients.values())}
+            self.series = {i: x for i, x in self.series.items() if i in used}
+        self.has_several |= bool(self._places)
+        position, last = self._find_position(target), self.series[self.latest.series]
+
+        if position < self.latest.position and not self.has_several:
+            series = None
+        elif is_refactored:
+            series = self.clients.get(client, self.latest).series
+            series = series if self.has_several else self.latest.series
+        else:
+            series = self._find_series(target, client, mean_reply)
+        is_new = series is None
+        if series is None:
+            series, self._num_series = self._num_series, self._num_series + 1
+            self.trained |= target.lossy.keys() - last.keys()
+        elif series != self.latest.series:
+            self.has_several = True
+
+        self.trained |= {n for n, move in target.measure_moves(last).items() if move}
+        self.series[series] = {**self.series.pop(series, {}), **target.projections}
+        self.latest = self._places[_abbreviate(target.model)] = Place(series, position)
+        return is_new
+
+    def _find_position(self, target: Target) -> int:
+        positions = self.positions
+        if len(positions) > _MAX_MODELS:
+            del positions[[*positions][1]]
+        following = next(reversed(positions.values()), -1) + 1
+        following = max(following, self.latest.position + bool(positions))
+        return positions.setdefault(_abbreviate(target.model), following)
+
+    def _find_series(
+        self, target: Target, client: str, mean_reply: Projections
+    ) -> int | None:
+        """Return the series that a model continues, if there is one."""
+        own = self.clients.get(client, self.latest).series
+        recent = [*reversed(self.series)][:_MAX_COMPARISONS]
+        candidates = [own, *recent] if self.has_several else [*recent, own]
+        for series in dict.fromkeys(candidates):
+            if not is_unrelated(target, target.measure_moves(self.series[series])):
+                return series
+        moves = target.measure_moves(mean_reply)
+        return candidates[0] if moves and not is_unrelated(target, moves) else None
+
+    def restarts(self, client: str, model: Model) -> bool:
+        """Return whether a client must forget its past before it trains a model.
+
+        A client that has not trained yet may have evaluated the abandoned models.
+        """
+        place = self._places[_abbreviate(model)]
+        own = self.clients.get(client, place if self.has_several else Place())
+        return place.series != own.series or place.position < own.position
+
+    def record_request(self, client: str, model: Model) -> None:
+        """Record that a client has been sent a model of this round to train."""
+        self.clients[client] = self._places[_abbreviate(model)]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for a checkpoint."""
+        return {
+            "positions": self.positions,
+            "series": [*self.series.items()],
+            "clients": {client: [*place] for client, place in self.clients.items()},
+            "latest": [*self.latest],
+            "trained": sorted(self.trained),
+            "several": self.has_several,
+            "num_series": self._num_series,
+        }
+
+    @classmethod
+    def from_state_dict(cls, stored: Mapping[str, Any]) -> Self:
+        """Restore the tracker from a checkpoint."""
+        return cls(
+            dict(stored["positions"]),
+            dict(stored["series"]),
+            {client: Place(*place) for client, place in stored["clients"].items()},
+            Place(*stored["latest"]),
+            set(stored["trained"]),
+            stored["several"],
+            stored["num_series"],
+        )
+
+
+def _abbreviate(model: Model) -> str:
+    return model.digest[:16]

@@ -1,17 +1,20 @@
-"""Recognizes an array that the app returns as the client first received it.
+"""Recognizes a returned array that is only another copy of the received one.
 
-An app may load a frozen backbone once, and ignore the more precise copies that follow.
-If the difference counted as an update, it would move the server's copy in every round.
+An app may load a frozen backbone once, and ignore the more precise copies that follow,
+or load it from its own file. If the difference counted as an update, it would move the
+server's array.
 """
 
 import json
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fl_lowrank.downlink.precision import START_NMSE
+from fl_lowrank.downlink.reference_model import fingerprint_original
+from fl_lowrank.flower.conversions import view_as_tensor
 from fl_lowrank.plan.small_arrays import is_small
 from fl_lowrank.plan.values import compute_squared_norm, is_equal
 from fl_lowrank.sampling import Arrays, sample_entries
@@ -19,6 +22,21 @@ from fl_lowrank.wire.framing import crc32
 
 #: Two copies, each with the error of a first message, are at most this far apart.
 _MAX_NMSE = 4 * START_NMSE
+
+
+class Copies(NamedTuple):
+    """What a client knows of the other copies of its model's arrays.
+
+    Attributes
+    ----------
+    first : bytes
+        The result of `record_first_copies`.
+    originals : frozenset of int
+        See `Broadcast`.
+    """
+
+    first: bytes = b""
+    originals: frozenset[int] = frozenset()
 
 
 def record_first_copies(known: bytes, arrays: Arrays) -> bytes:
@@ -32,15 +50,21 @@ def record_first_copies(known: bytes, arrays: Arrays) -> bytes:
     return json.dumps(checksums).encode()
 
 
-def replace_first_copies(
-    known: bytes, received: Arrays, returned: Arrays, names: Iterable[str]
+def replace_copies(
+    known: Copies, received: Arrays, returned: Arrays, names: Iterable[str]
 ) -> Arrays:
-    """Return the received arrays for which the app has returned their first copy.
+    """Return the received arrays for which the app has returned another copy.
 
     A sample rules out most trained arrays; only the checksum of all entries shows a
     sparse change. A first copy that the server's array has left behind is an update.
     """
-    checksums = json.loads(known or b"{}")
+    checksums = json.loads(known.first or b"{}")
+
+    def is_original(name: str) -> bool:
+        x = view_as_tensor(returned[name])
+        return (
+            bool(known.originals) and fingerprint_original(name, x) in known.originals
+        )
 
     def is_first_copy(name: str) -> bool:
         x = returned[name]
@@ -53,7 +77,11 @@ def replace_first_copies(
             and _is_near(x, received[name])
         )
 
-    return {name: received[name] for name in names if is_first_copy(name)}
+    return {
+        name: received[name]
+        for name in names
+        if is_first_copy(name) or is_original(name)
+    }
 
 
 def _compute_checksum(x: NDArray[Any]) -> int:

@@ -89,6 +89,8 @@ class Protections(NamedTuple):
         The error target of masked updates under secure aggregation; 0 for all bits.
     start_factor : float
         Multiplies the error limit of a client's first copy of an array.
+    refines_frozen : bool
+        Whether an array that training does not change becomes nearly exact.
     scales_with_absence : bool
         Whether the uplink's size target is multiplied by the clients' mean absence.
         What an update omits arrives that many rounds later.
@@ -112,6 +114,7 @@ class Protections(NamedTuple):
     is_strict: bool = False
     window_nmse: float = 0.01
     start_factor: float = 1.0
+    refines_frozen: bool = True
     scales_with_absence: bool = False
     max_encoded_bytes: float = 64e6
     size_floor: int = 0
@@ -160,6 +163,7 @@ PRESETS = {
         absence_nmse=0.1,
         refinement_floor=DEFAULT_UPLINK,
         window_nmse=0.1,
+        refines_frozen=False,
         max_encoded_bytes=math.inf,
     ),
     "precise": Preset(

@@ -95,9 +95,11 @@ class Cutter:
         """Store a delta's result as the client's next reference."""
         target = self.sender.target
         moves = target.measure_moves(self.history.projections)
+        frozen = [name for name in self.history.frozen if not moves.get(name)]
         history = self.history._replace(
             projections=target.projections,
-            frozen=[name for name in self.history.frozen if not moves.get(name)],
+            frozen=frozen,
+            originals={n: x for n, x in self.history.originals.items() if n in frozen},
         )
         result = self.sender.add_reference(delta.result, history, self.base, data)
         result.is_cut = True

@@ -24,9 +24,6 @@ _MAX_SAME_SHAPE = 1000
 _MASK_FACTOR = 100.0
 #: Fraction of the mean squares' variance that squared means may leave unexplained.
 _MAX_UNEXPLAINED = 0.25
-#: Fraction of the variates' squared norm that SCAFFOLD's formula may leave unexplained.
-_MAX_MISFIT = 1e-4
-_MIN_FACTOR = 1e-3  # a smaller factor in that formula counts as zero
 _EPSILON = 1e-6  # relative rounding error of a mean in float32
 #: Bound c in ``m^2 <= c v`` for Adam's moments; it is 53 with the default betas.
 _MOMENT_BOUND = 60.0
@@ -215,35 +212,6 @@ def find_companions(shapes: Mapping[str, tuple[int, ...]]) -> set[str]:
     begin = names.index(matrices[half])
     known = {shapes[name] for name in names[:begin]}
     return {name for name in names[begin:] if shapes[name] in known}
-
-
-def are_new_variates(
-    received: Samples, returned: Samples, companions: set[str]
-) -> bool:
-    """Return whether a SCAFFOLD client has added its change to the received variates.
-
-    That change is a multiple of the model's update minus one of the received variates.
-    A reply without this negative term holds new values, however far they have moved.
-    """
-    matrices = [name for name, sample in returned.items() if len(sample.shape) > 1]
-    weights = [name for name in matrices if name not in companions]
-    variates = [name for name in matrices if name in companions]
-    shapes = [[returned[n].shape for n in names] for names in (weights, variates)]
-    if not variates or shapes[0] != shapes[1]:
-        return False
-    start, old, trained, new = (
-        np.concatenate([samples[name].entries for name in names])
-        for samples in (received, returned)
-        for names in (weights, variates)
-    )
-    is_tied = np.array_equal(trained, new)
-    if is_tied or np.count_nonzero(old) < _MIN_ENTRIES:
-        return False
-    terms = np.stack((old, start, trained), 1)
-    factors = np.linalg.lstsq(terms, new)[0]
-    with np.errstate(over="ignore", invalid="ignore"):
-        fits = _square(new - terms @ factors) < _MAX_MISFIT * _square(new)
-    return fits and bool(factors[0] > -_MIN_FACTOR)
 
 
 def is_derived(received: Sample, returned: Sample) -> bool:

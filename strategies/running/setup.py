@@ -79,6 +79,7 @@ def create_downlink(
         is_strict=settings.has_default_downlink and protections.is_strict,
         for_variates=settings.variates_downlink,
         start_factor=protections.start_factor,
+        refines_frozen=protections.refines_frozen,
     )
     references = ReferenceView(state.clients)
     server = Downlink(

@@ -67,11 +67,11 @@ class PerClientFeedbackState(AggregatedFeedbackState):
             self.reset()
 
     def open_request(
-        self, client: str, template: Request = REQUEST_TEMPLATE
+        self, client: str, template: Request = REQUEST_TEMPLATE, round_: int = 0
     ) -> Request:
         """Open a request; only its reply shows whether the client's state is lost."""
         self._lost.discard(client)
-        return super().open_request(client, template)
+        return super().open_request(client, template, round_)
 
     def _handle_state_mismatch(self, client: str, base: int, applied: int) -> None:
         """Let a client with an empty state rejoin; reject any other mismatch."""

@@ -142,12 +142,15 @@ class Model:
         return sqrt(sum(square for square in squares if square < _MASK_SQUARE))
 
     @cached_property
+    def tied(self) -> dict[str, str]:
+        """The first array with the same bytes, for each array that has one."""
+        return find_tied_arrays(self.arrays)
+
+    @cached_property
     def sizes(self) -> dict[str, int]:
         """Uncompressed size of each array; Flower sends equal arrays only once."""
-        tied = find_tied_arrays(self.arrays)
-        return {
-            n: 0 if n in tied else count_data_bytes(a) for n, a in self.arrays.items()
-        }
+        arrays = self.arrays.items()
+        return {n: 0 if n in self.tied else count_data_bytes(a) for n, a in arrays}
 
     @cached_property
     def num_bytes(self) -> int:

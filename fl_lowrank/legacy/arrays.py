@@ -83,11 +83,11 @@ class ModelNamer:
     def note_global_model(self, record: ArrayRecord) -> None:
         """Record which arrays the global model has, to recognize appended ones.
 
-        A list that merely grows or shrinks is still the same model, since a strategy
-        may keep its control variates in the global model.
+        A list that merely shrinks is still the same model. Arrays that join the global
+        model count as if the first one had held them.
         """
         shapes, known = _shapes(record), self._global_model
-        if not known or shapes[: len(known)] != known[: len(shapes)]:
+        if shapes != known[: len(shapes)]:
             self._global_model = shapes
 
     def remember(self, model: ArrayRecord) -> None:

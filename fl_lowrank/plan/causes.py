@@ -20,6 +20,11 @@ class Cause(Enum):
         "is sent after all clients have failed on a compressed model",
         "list arrays that must be lossless in exact=[...]",
     )
+    CLIENT_FAILS = (
+        Reason.FALLBACK,
+        "goes to a client whose app has failed on every approximate model",
+        "make the app accept an approximate model, for example without a checksum",
+    )
     SINGLE_ROUND = (
         Reason.FALLBACK,
         "is sent in a run of one round, so no later round could correct its error",
@@ -29,11 +34,6 @@ class Cause(Enum):
         Reason.UNSUPPORTED,
         "is exchanged with a client that has not registered",
         "check that the client responds, and has CompressionMod or CompressedClient",
-    )
-    OLD_CLIENT = (
-        Reason.UNSUPPORTED,
-        "is exchanged with a client whose release cannot compress such a model",
-        "upgrade fl-lowrank on the client",
     )
     NO_ARRAYS = (
         Reason.UNSUPPORTED,
@@ -134,7 +134,7 @@ class Cause(Enum):
     SECURE_PRIVATE = (
         Reason.SECURE,
         "is masked, and is sent at full width, since a window would reveal the size of "
-        "the sum before the DP wrapper adds its noise",
+        "the sum before the strategy may add noise",
     )
     SECURE_FLOAT64 = (
         Reason.SECURE,
@@ -149,17 +149,6 @@ class Cause(Enum):
     SECURE_LARGE_SUM = (
         Reason.SECURE,
         "is masked, and is sent at full width, since its last sum fits no window",
-    )
-    # Only checkpoints of release 0.13 have the next two causes.
-    SECURE_PACKED = (
-        Reason.SECURE,
-        "is masked, and keeps all its bits: in a first round, as a scalar or exact "
-        "array, or because its last mean was not close to the model",
-    )
-    SECURE_FULL_WIDTH = (
-        Reason.SECURE,
-        "is masked, and is sent at full width: it is small, holds statistics, zeros or "
-        "variances, or the settings or a DP wrapper allow no window",
     )
     SECURE_OMITTED_BITS = (
         Reason.SECURE,

@@ -22,16 +22,19 @@ _MAX_PLAUSIBLE = 1e18
 
 
 def find_degenerate_arrays(
-    sent: Arrays, returned: Arrays, weights: Collection[str] = ()
+    sent: Arrays, returned: Arrays, weights: Collection[str] = (), *, allows_gaps: bool
 ) -> frozenset[str]:
     """Return the arrays in which finite values have become NaN or infinite.
 
     A value that overflows the dtype that the model will have counts as infinite. Sums
     and counters may hold any other value, so only ``weights`` can be implausibly large.
+    With ``allows_gaps``, NaN and infinity count only in an array of nothing but NaN.
     """
     names = set()
     for name, x in returned.items():
         if not x.size:
+            continue
+        if allows_gaps and not np.isfinite(x).all() and not np.isnan(x).all():
             continue
         old = sent.get(name, np.empty(0))
         limit = float(np.finfo(np.float64).max)

@@ -12,7 +12,7 @@ import numpy as np
 
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
-from fl_lowrank.plan.rules import REASONS, Mode, Reason
+from fl_lowrank.plan.rules import Mode, Reason
 
 from .rows import DIRECTIONS, PURPOSES, Breakdown, Entry, Kind, Totals
 
@@ -75,7 +75,7 @@ def load_breakdown(plain: Mapping[str, Any]) -> Breakdown:
     causes = json.loads(plain["causes"])
     for row, key in zip_longest(json.loads(plain["arrays"]), causes):
         direction, name, mode, text, size, dense = row
-        reason = REASONS.get(text, Reason.UNREPORTED)
+        reason = Reason(text)
         cause = Cause.__members__.get(key)
         cost = ArrayCost(name, Mode(mode), reason, size, dense, cause)
         breakdown.add_arrays(direction, [cost])

@@ -69,7 +69,7 @@ class LegacyInbox(LoopInbox):
         sent = read_valid_arrays(exchange.sent)
         returned = self._read_result(pending, message)
         names = exchange.names or [str(i) for i in range(len(sent))]
-        return ReceivedReply.inspect(
+        return self.inspect_reply(
             pending, message, _name_arrays(names, sent), _name_arrays(names, returned)
         )
 

@@ -6,7 +6,8 @@ the global model itself. A *probe* tells which: one client gets the last good mo
 again. Only if it trains that model, and all clients fail in the next round too, the run
 returns to that model, and sends updates uncompressed.
 
-A failure may be transient, so compression gets another try after a `Pause`.
+A failure may be transient, so compression gets another try after a `Pause`. Only a
+rollback is for good, in a run in which compression has never worked.
 """
 
 from dataclasses import dataclass, replace
@@ -48,16 +49,13 @@ class Pause(NamedTuple):
         In rounds; 0 before the first pause, and after a reset.
     num_successes : int
         The rounds with updates since the fallback last changed.
-    permanent : Fallback
-        The fallback that stays when the pause ends.
-    is_last : bool
-        Whether the next failed try is the last one.
+    is_endless : bool
+        Whether compression gets no further try.
     """
 
     length: int = 0
     num_successes: int = 0
-    permanent: Fallback = Fallback.NONE
-    is_last: bool = False
+    is_endless: bool = False
 
 
 @dataclass(frozen=True)
@@ -180,11 +178,11 @@ def _fail(state: State, failure: Failure) -> tuple[State, Action]:
 def _fall_back(state: State, fallback: Fallback) -> State:
     """Turn more of the compression off. Both stages of one failure share a pause."""
     pause = state.pause
-    if pause.is_last if fallback is Fallback.EXACT_MODEL else not state.has_worked:
-        pause = pause._replace(permanent=fallback, is_last=False)
+    if not state.has_worked and fallback is Fallback.UNCOMPRESSED:
+        pause = pause._replace(is_endless=True)
     elif not state.has_worked:
-        pause = pause._replace(length=_FIRST_PAUSE, is_last=True)
-    elif state.fallback is pause.permanent or pause.length == 0:
+        pause = pause._replace(length=max(2 * pause.length, _FIRST_PAUSE))
+    elif not state.fallback or pause.length == 0:
         pause = pause._replace(length=max(2 * pause.length, 1))
     return replace(state, fallback=fallback, pause=pause._replace(num_successes=0))
 
@@ -192,9 +190,8 @@ def _fall_back(state: State, fallback: Fallback) -> State:
 def _give_up(state: State) -> State:
     """Wait for a success; a fallback that has not helped then ends."""
     num_successes = state.pause.num_successes
-    has_helped = state.has_worked and num_successes > 0
-    permanent = state.pause.permanent if has_helped else Fallback.NONE
-    return replace(state, phase=Phase.OUTAGE, pause=Pause(0, num_successes, permanent))
+    is_endless = state.pause.is_endless and state.has_worked and num_successes > 0
+    return replace(state, phase=Phase.OUTAGE, pause=Pause(0, num_successes, is_endless))
 
 
 def _succeed(state: State, success: Success) -> State:
@@ -205,7 +202,7 @@ def _succeed(state: State, success: Success) -> State:
     state = State(
         state.fallback,
         Phase.TRAINING,
-        state.pause if state.fallback else state.pause._replace(is_last=False),
+        state.pause,
         state.has_worked or success.follows_lossy,
         state.has_rollback_helped or has_helped,
     )
@@ -215,12 +212,12 @@ def _succeed(state: State, success: Success) -> State:
 def _count_good_round(state: State, success: Success) -> State:
     """End the pause or reset its length, once enough rounds have succeeded."""
     pause = state.pause._replace(num_successes=state.pause.num_successes + 1)
-    if state.fallback is pause.permanent:
+    if not state.fallback or pause.is_endless:
         if pause.num_successes >= _GOOD_ROUNDS:
             pause = pause._replace(length=0)
     elif state.has_rollback_helped and success.is_closing:
         pass  # a try could leave the run with a model that clients cannot train
     elif pause.num_successes >= pause.length:
-        state = replace(state, fallback=pause.permanent)
+        state = replace(state, fallback=Fallback.NONE)
         pause = pause._replace(num_successes=0)
     return replace(state, pause=pause)

@@ -2,7 +2,7 @@
 
 from .counting import Ledger
 from .rows import Direction, Entry, MessageContext, Purpose
-from .usage import Traffic, Usage
+from .usage import Usage
 
 __all__ = [
     "Direction",
@@ -10,6 +10,5 @@ __all__ = [
     "Ledger",
     "MessageContext",
     "Purpose",
-    "Traffic",
     "Usage",
 ]

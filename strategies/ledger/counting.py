@@ -13,9 +13,8 @@ from fl_lowrank.flower.socket_bytes import estimate_socket_bytes
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import Mode, Reason
 
-from ..reporting.envelopes import estimate_envelopes
 from ..reporting.formatting import NetworkTraffic, format_failed_summary, format_summary
-from ..reporting.value_sizes import measure_content
+from .envelopes import estimate_envelopes
 from .rows import (
     DIRECTIONS,
     PURPOSES,
@@ -35,6 +34,7 @@ from .storage import (
     save_counts,
 )
 from .usage import Usage
+from .value_sizes import measure_content
 
 _ZERO_TOTALS = Totals()
 
@@ -155,8 +155,8 @@ class Ledger:
         about: MessageContext,
         dense_bytes: int,
         dense_sizes: Mapping[str, int] | None = None,
-    ) -> None:
-        """Record a message, with its records as the sender wrote them.
+    ) -> Entry:
+        """Record a message as its sender wrote it, and return its entry.
 
         ``dense_bytes`` is the uncompressed size of its arrays, and ``dense_sizes`` that
         of each array. A message that plain Flower would not send has no such sizes.
@@ -169,21 +169,21 @@ class Ledger:
         socket_up, socket_down = estimate_socket_bytes(
             content, direction, coalesced=about.capabilities.coalesced
         )
-        self.add(
-            Entry(
-                about.round,
-                about.client,
-                direction,
-                about.purpose,
-                size_bytes,
-                dense_bytes,
-                socket_up,
-                socket_down,
-            )
+        entry = Entry(
+            about.round,
+            about.client,
+            direction,
+            about.purpose,
+            size_bytes,
+            dense_bytes,
+            socket_up,
+            socket_down,
         )
+        self.add(entry)
         if content is not None:
             self._breakdown.add_values(direction, measure_content(content))
             self.add_envelopes(estimate_envelopes(content, direction, dense_sizes))
+        return entry
 
     def add_envelopes(self, envelopes: Mapping[str, int]) -> None:
         """Count the bytes of messages beside their arrays and values."""

@@ -10,7 +10,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.plan.costs import ArrayCost
 from fl_lowrank.plan.rules import Mode, Reason
 
-from ..reporting.envelopes import Envelopes
+from .envelopes import Envelopes
 
 type Direction = Literal["up", "down"]
 type Purpose = Literal["train", "evaluate"]

@@ -1,4 +1,4 @@
-"""Sums the bytes of each client, and those of its present round, for its limits."""
+"""Sums the bytes of each client."""
 
 import json
 from collections import defaultdict
@@ -23,21 +23,12 @@ class Traffic:
     total, exempt, socket : int
         The bytes of all its arrays, the part that the limit does not cover, and the
         estimated traffic on the network.
-    round, spent : int
-        The round of the last message, and the bytes that count for its limit.
+    round, latest : int
+        The round of the last message, and its bytes without those of whole models.
     largest : int
-        The most that any round before it has spent.
-    trained, blocked : int
-        The last round with a message of training, and the last without room for one.
-    training : int
-        The bytes of training that have counted for the limit in the round ``trained``.
+        The most such bytes in any round before it.
     num_rounds : int
         The number of rounds with a message.
-    is_starved : bool
-        Whether the limit has cut the last update or delta below `STARVING_SHARE`.
-    evaluated, streak : int
-        The last round in which the client was sampled to evaluate, and the number of
-        such rounds in a row.
     """
 
     limit: int = 0
@@ -45,37 +36,14 @@ class Traffic:
     exempt: int = 0
     socket: int = 0
     round: int = -1
-    spent: int = 0
+    latest: int = 0
     largest: int = 0
-    trained: int = -1
-    blocked: int = -1
-    training: int = 0
     num_rounds: int = 0
-    is_starved: bool = False
-    evaluated: int = -1
-    streak: int = 0
-
-    def count_spent(self, round_: int) -> int:
-        """Return the bytes that count for the limit in a round that has not ended."""
-        return self.spent if round_ == self.round else 0
-
-    def exempt_entry(self, entry: Entry) -> None:
-        """Record that the limit does not cover the message that was added last."""
-        self.exempt += entry.size_bytes
-        self.spent -= entry.size_bytes
-        if entry.purpose == "train":
-            self.training -= entry.size_bytes
-
-    def record_evaluation(self, round_: int) -> None:
-        """Record that the client was sampled to evaluate, even if nothing was sent."""
-        if round_ != self.evaluated:
-            self.streak = self.streak + 1 if round_ == self.evaluated + 1 else 1
-            self.evaluated = round_
 
     def begin_round(self, round_: int) -> None:
         """Let further bytes count for another round."""
-        self.largest = max(self.largest, self.spent)
-        self.round, self.spent = round_, 0
+        self.largest = max(self.largest, self.latest)
+        self.round, self.latest = round_, 0
         self.num_rounds += 1
 
 
@@ -92,13 +60,28 @@ class Usage:
         traffic = self.traffic[entry.client, entry.direction]
         if entry.round != traffic.round:
             traffic.begin_round(entry.round)
-        if entry.purpose == "train":
-            earlier = traffic.training if traffic.trained == entry.round else 0
-            traffic.trained, traffic.training = entry.round, earlier + entry.size_bytes
         traffic.total += entry.size_bytes
-        traffic.spent += entry.size_bytes
+        traffic.latest += entry.size_bytes
         self.traffic[entry.client, "up"].socket += entry.socket_up
         self.traffic[entry.client, "down"].socket += entry.socket_down
+
+    def record_limits(self, client: str, upload: int, download: int) -> None:
+        """Record a client's present limits."""
+        self.traffic[client, "up"].limit = upload
+        self.traffic[client, "down"].limit = download
+
+    def record_whole_model(self, entry: Entry, *, is_exempt: bool) -> None:
+        """Record that a client's last message has held a whole model."""
+        traffic = self.traffic[entry.client, entry.direction]
+        traffic.latest -= entry.size_bytes
+        if is_exempt:
+            traffic.exempt += entry.size_bytes
+
+    def renew_round(self, round_: int) -> None:
+        """Let the further bytes of a round count as another one."""
+        for traffic in self.traffic.values():
+            if traffic.round == round_:
+                traffic.begin_round(round_)
 
     def rename_client(self, old: str, new: str) -> None:
         """Give a client the bytes of its node from before it registered.
@@ -115,7 +98,7 @@ class Usage:
             if own.limit:
                 own.exempt += early.total
             else:
-                own.largest = max(own.largest, early.largest, early.spent)
+                own.largest = max(own.largest, early.largest, early.latest)
 
     def list_clients(self) -> list[str]:
         """Return the client keys, in the order of their first messages."""
@@ -135,8 +118,8 @@ class Usage:
             "bytes_down": down.total,
             "upload_limit": up.limit,
             "download_limit": down.limit,
-            "largest_up": max(up.largest, up.spent),
-            "largest_down": max(down.largest, down.spent),
+            "largest_up": max(up.largest, up.latest),
+            "largest_down": max(down.largest, down.latest),
             "exempt_up": up.exempt,
             "exempt_down": down.exempt,
             "socket_up": up.socket,
@@ -148,10 +131,10 @@ class Usage:
         names = [f.name for f in fields(Traffic)]
         rows = list(map(attrgetter(*names), self.traffic.values()))
         sums = np.array(rows, np.int64).reshape(len(rows), len(names))
-        return {"usage_keys": json.dumps(list(self.traffic)), "usage": sums}
+        return {"usage_keys": json.dumps(list(self.traffic)), "traffic": sums}
 
     def load_state_dict(self, plain: Mapping[str, Any]) -> None:
         """Restore the result of `state_dict`."""
-        keys, rows = json.loads(plain["usage_keys"]), plain["usage"].tolist()
+        keys, rows = json.loads(plain["usage_keys"]), plain["traffic"].tolist()
         for (client, direction), row in zip(keys, rows, strict=True):
             self.traffic[client, direction] = Traffic(*row)

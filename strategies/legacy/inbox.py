@@ -24,6 +24,7 @@ from fl_lowrank.plan.costs import ArrayCost
 from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import NO_REQUEST, PendingRequest, is_compressed
 from ..incoming.replies import ParsedReply, ReceivedReply
+from ..ledger import Entry
 
 _AVERAGING = "FedAvg", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"
 
@@ -51,14 +52,16 @@ class LegacyInbox(LoopInbox):
     exchanges: Mapping[str, Exchange]
     masked_costs: Mapping[str, Sequence[ArrayCost]]
 
-    def _count_reply(self, pending: PendingRequest, reply: Message) -> None:
+    def _count_reply(self, pending: PendingRequest, reply: Message) -> Entry:
         costs = self.masked_costs.get(reply.metadata.reply_to_message_id)
         if costs is None:
-            super()._count_reply(pending, reply)
-            return
+            return super()._count_reply(pending, reply)
         sizes = {cost.name: cost.dense_bytes for cost in costs}
-        self.run_state.ledger.note(reply, "up", pending, sum(sizes.values()), sizes)
+        entry = self.run_state.count_message(
+            reply, "up", pending, sum(sizes.values()), sizes
+        )
         self.run_state.ledger.add_arrays("up", costs)
+        return entry
 
     def parse_reply(self, pending: PendingRequest, message: Message) -> ReceivedReply:
         """See `Inbox`. The arrays of an uncompressed result are named by position."""

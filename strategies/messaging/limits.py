@@ -25,11 +25,11 @@ from fl_lowrank.plan.rules import Reason
 from fl_lowrank.wire.requests import MOMENTS_KEY, Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest
-from ..ledger import Direction, MessageContext, Traffic
-from ..reporting.starving import warn_of_starving
+from ..ledger import Direction, Entry, MessageContext
 from .allowance import Allowance
 from .limited_downlink import MAX_LAG
 from .run_state import RunState
+from .starving import warn_of_starving
 
 #: The bytes of a masked integer: at the full width, and in Flower's own reply.
 _MASKED_BYTES, _PLAIN_MASKED_BYTES = 4, 8
@@ -70,45 +70,43 @@ _RENEWED = (
 
 @dataclass(frozen=True)
 class LimitGuard:
-    """Applies the clients' limits; the ledger knows what each has spent.
+    """Applies the clients' limits, given their `Budgets`.
 
     It does nothing for a client without limits.
     """
 
     state: RunState
 
-    def _get_traffic(self, client: str, direction: Direction) -> Traffic:
-        return self.state.ledger.by_client.traffic[client, direction]
-
     def _count_spent(self, about: MessageContext, direction: Direction) -> int:
         """Return what has been used of a limit before a message or its reply."""
-        traffic = self._get_traffic(about.client, direction)
-        if direction == "up" and traffic.blocked == about.round:
-            return traffic.limit
-        spent = traffic.count_spent(about.round) if traffic.limit else 0
+        budget = self.state.budgets.get(about.client, direction)
+        if direction == "up" and budget.blocked == about.round:
+            return budget.limit
+        spent = budget.count_spent(about.round) if budget.limit else 0
         # An asynchronous loop evaluates a version when the next round has begun.
         overlaps = self.state.in_flight.is_asynchronous and about.purpose == "evaluate"
-        if overlaps and traffic.limit and traffic.trained == about.round - 1:
-            return spent + traffic.training
+        if overlaps and budget.limit and budget.trained == about.round - 1:
+            return spent + budget.training
         return spent
 
     def _find_room(self, about: MessageContext, direction: Direction) -> int:
-        limit = self._get_traffic(about.client, direction).limit
+        limit = self.state.budgets.get(about.client, direction).limit
         return max(limit - self._count_spent(about, direction), 0)
 
     def record_limits(self, about: MessageContext, node: int) -> None:
-        """Tell the ledger the limits of a client that is about to get a message."""
-        self._get_traffic(about.client, "up").limit = about.capabilities.upload_limit
-        down = self._get_traffic(about.client, "down")
-        down.limit = about.capabilities.download_limit
-        self.state.ledger.by_client.rename_client(f"node-{node}", about.client)
+        """Record the limits of a client that is about to get a message."""
+        limits = about.capabilities.upload_limit, about.capabilities.download_limit
+        self.state.budgets.set_limits(about.client, *limits)
+        usage = self.state.ledger.by_client
+        usage.record_limits(about.client, *limits)
+        usage.rename_client(f"node-{node}", about.client)
 
     def grant(self, about: MessageContext) -> Allowance | None:
         """Return what a client may be sent now; None without a download limit."""
         if not (limit := about.capabilities.download_limit):
             return None
-        may_cut = not self.state.advice.is_secure and self.state.moment_average is None
-        down = self._get_traffic(about.client, "down")
+        may_cut = not self.state.secure.is_used and self.state.moment_average is None
+        down = self.state.budgets.get(about.client, "down")
         is_regular = down.streak >= _MIN_STREAK and down.evaluated >= about.round - 1
         return Allowance(limit, self._count_spent(about, "down"), may_cut, is_regular)
 
@@ -132,7 +130,9 @@ class LimitGuard:
             return None
         allowance = allowance or self.grant(pending)
         if pending.purpose == "evaluate":
-            self._get_traffic(pending.client, "down").record_evaluation(pending.round)
+            self.state.budgets.get(pending.client, "down").record_evaluation(
+                pending.round
+            )
         if size := self._bound_upload(pending):
             return self._refuse(message, pending, "up", size)
         if allowance is None or allowance.is_exempt:
@@ -141,7 +141,7 @@ class LimitGuard:
             text = _LAGGING
             if pending.purpose == "train":
                 text = _NO_DELTA
-                self._get_traffic(pending.client, "down").blocked = pending.round
+                self.state.budgets.get(pending.client, "down").blocked = pending.round
             reason = text.format(pending.client)
             self.state.advice.warn_once(_NOT_SENT, reason, kind=text)
             return reason
@@ -175,7 +175,7 @@ class LimitGuard:
         if pending.purpose != "train" or not pending.capabilities.upload_limit:
             return 0
         model, has_request = pending.sent, pending.request is not NO_REQUEST
-        if self.state.advice.is_secure:
+        if self.state.secure.is_used:
             width = _MASKED_BYTES if has_request else _PLAIN_MASKED_BYTES
             sizes = (NPY_HEADER_BYTES + width * t.numel for t in model.layout.values())
             size = NPY_HEADER_BYTES + sum(sizes)
@@ -189,9 +189,9 @@ class LimitGuard:
         self, message: Message, pending: PendingRequest, direction: Direction, size: int
     ) -> str:
         """Explain an excess, and bar the client if its later messages have it too."""
-        limit = self._get_traffic(pending.client, direction).limit
+        limit = self.state.budgets.get(pending.client, direction).limit
         if pending.purpose == "train":
-            self._get_traffic(pending.client, direction).blocked = pending.round
+            self.state.budgets.get(pending.client, direction).blocked = pending.round
         if size <= limit:
             return self._warn_of_excess(pending, direction, size, _SPENT)
         cause = self._find_cause(pending)
@@ -204,7 +204,7 @@ class LimitGuard:
 
     def _find_cause(self, pending: PendingRequest) -> str:
         state = self.state
-        if state.advice.is_secure:
+        if state.secure.is_used:
             return _SECURE
         if pending.request is NO_REQUEST:
             assert pending.bypass is not None
@@ -217,42 +217,39 @@ class LimitGuard:
     def _warn_of_excess(
         self, about: MessageContext, direction: Direction, size: int, cause: str
     ) -> str:
-        traffic = self._get_traffic(about.client, direction)
+        budget = self.state.budgets.get(about.client, direction)
         size += self._count_spent(about, direction)
-        text = describe_excess(direction, traffic.limit, size, cause)
+        text = describe_excess(direction, budget.limit, size, cause)
         reason = f"{about.client}: {text}"
         self.state.advice.warn_once(_NOT_SENT, reason, kind=direction + cause)
         return reason
 
-    def record_message(self, client: str, allowance: Allowance | None) -> None:
-        """Charge or exempt the message that the ledger has just counted."""
+    def record_message(self, entry: Entry, allowance: Allowance | None) -> None:
+        """Exempt a message that has been counted, or charge its envelope too."""
         if allowance is None:
             return
-        size = self.state.ledger.entries[-1].size_bytes
-        if size > allowance.room:  # only a whole model has passed `check_message`
-            self._exempt(client, "down", size)
+        if entry.size_bytes > allowance.room:  # only a whole model was allowed to
+            self._exempt(entry)
         else:
-            self._get_traffic(client, "down").spent += allowance.envelope
+            self.state.budgets.get(entry.client, "down").spent += allowance.envelope
 
-    def record_reply(self, pending: PendingRequest) -> None:
-        """Do the same for a reply in a fallback, or to ``get_parameters``."""
-        if not (limit := pending.capabilities.upload_limit):
-            return
-        size = self.state.ledger.entries[-1].size_bytes
+    def record_reply(self, pending: PendingRequest, entry: Entry) -> None:
+        """Exempt a reply in a fallback, or to ``get_parameters``."""
         is_whole = pending.request.is_exempt or pending.bypass is Reason.OTHER_MESSAGE
-        if is_whole and size > limit:
-            self._exempt(pending.client, "up", size)
+        if is_whole and 0 < pending.capabilities.upload_limit < entry.size_bytes:
+            self._exempt(entry)
 
     def record_missing_reply(self, pending: PendingRequest) -> None:
         """Assume that an update that has not arrived has used up the round's limit."""
         if pending.capabilities.upload_limit and pending.purpose == "train":
-            traffic = self._get_traffic(pending.client, "up")
-            traffic.blocked = max(traffic.blocked, pending.round)
+            budget = self.state.budgets.get(pending.client, "up")
+            budget.blocked = max(budget.blocked, pending.round)
 
-    def _exempt(self, client: str, direction: Direction, size: int) -> None:
-        traffic = self._get_traffic(client, direction)
-        traffic.exempt_entry(self.state.ledger.entries[-1])
-        details = size, direction, client, traffic.limit
+    def _exempt(self, entry: Entry) -> None:
+        budget = self.state.budgets.get(entry.client, entry.direction)
+        budget.refund(entry)
+        self.state.ledger.by_client.record_whole_model(entry, is_exempt=True)
+        details = entry.size_bytes, entry.direction, entry.client, budget.limit
         self.state.advice.warn_once(_EXEMPT, *details, level=INFO)
 
     def record_refusal(self, pending: PendingRequest, node: int, reason: str) -> None:
@@ -263,7 +260,7 @@ class LimitGuard:
         state = self.state
         trains = pending.purpose == "train"
         if trains:
-            self._get_traffic(pending.client, "up").blocked = pending.round
+            self.state.budgets.get(pending.client, "up").blocked = pending.round
         if kind is Excess.UNKNOWN and state.registrar.asks:
             state.registry.distrust_registrations(node)
         elif kind in (Excess.INVALID, Excess.UNKNOWN) or (
@@ -281,24 +278,22 @@ class LimitGuard:
         An error target enlarges the messages of the first rounds. For a limit that may
         suffice later, the warning therefore waits for a later round, or the summary.
         """
-        traffic = self._get_traffic(pending.client, direction)
-        traffic.is_starved = is_starved
+        budget = self.state.budgets.get(pending.client, direction)
+        budget.is_starved = is_starved
         if not is_starved:
             return
         shared = ModelCodec(pending.request.codec).shared_compressor
         asked = shared.asked_bytes(pending.sent.num_bytes) if shared else 0.0
-        may_suffice = 0.0 < STARVING_SHARE * asked <= traffic.limit
+        may_suffice = 0.0 < STARVING_SHARE * asked <= budget.limit
         if pending.round > _FIRST_ROUNDS or not may_suffice:
-            warn_of_starving(self.state.advice, self.state.ledger.by_client)
+            warn_of_starving(self.state.advice, self.state.budgets)
 
     def list_spent_nodes(self, round_: int) -> set[int]:
         """Return the nodes that have trained in a round, and have no room for more."""
         spent = set[str]()
-        for (client, _), traffic in self.state.ledger.by_client.traffic.items():
-            has_used_most = 0 < traffic.limit < 2 * traffic.count_spent(round_)
-            if traffic.blocked == round_ or (
-                has_used_most and traffic.trained == round_
-            ):
+        for client, _, budget in self.state.budgets:
+            has_used_most = 0 < budget.limit < 2 * budget.count_spent(round_)
+            if budget.blocked == round_ or (has_used_most and budget.trained == round_):
                 spent.add(client)
         owners = (self.state.clients.get_entry(client).owner for client in spent)
         return {node for node in owners if node is not None}
@@ -306,7 +301,8 @@ class LimitGuard:
     def renew_limits(self, round_: int) -> None:
         """Give all clients their full limits again, since a round cannot end."""
         self.state.advice.warn_once(_RENEWED)
-        for traffic in self.state.ledger.by_client.traffic.values():
-            traffic.blocked = -1
-            if traffic.round == round_:
-                traffic.begin_round(round_)
+        self.state.ledger.by_client.renew_round(round_)
+        for _, _, budget in self.state.budgets:
+            budget.blocked = -1
+            if budget.round == round_:
+                budget.spent = 0

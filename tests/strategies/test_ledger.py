@@ -19,7 +19,7 @@ from fl_lowrank.flower.serialization import pack, unpack
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.strategies import Compressed, Ledger
 from fl_lowrank.strategies.ledger import Entry, MessageContext
-from fl_lowrank.strategies.reporting.envelopes import REGISTRATION
+from fl_lowrank.strategies.ledger.envelopes import REGISTRATION
 from fl_lowrank.strategies.reporting.round_metrics import select_logged_metrics
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import (

@@ -340,7 +340,7 @@ def test_the_usage_shows_what_each_client_has_sent_and_received():
     assert "1 of 3 clients were limited" in ledger.summary()
     longer = Fleet({}).run(8)
     assert "limited" not in longer.summary()
-    assert longer.plain()["usage"].shape == ledger.plain()["usage"].shape
+    assert longer.plain()["traffic"].shape == ledger.plain()["traffic"].shape
 
 
 @pytest.mark.parametrize("channels", [0, 100])

@@ -1,7 +1,7 @@
 """Warns of a byte limit that is low enough to cost accuracy."""
 
-from ..ledger import Usage
-from .advice import Advice
+from ..reporting.advice import Advice
+from .budgets import Budgets
 
 _STARVED = (
     "%s: the %sload limit of %s, %d bytes per round, cuts its messages to less than a "
@@ -9,10 +9,10 @@ _STARVED = (
 )
 
 
-def warn_of_starving(advice: Advice, usage: Usage) -> None:
+def warn_of_starving(advice: Advice, budgets: Budgets) -> None:
     """Warn once in a run, if a limit has cut a client's last message that far."""
     if advice.has_logged(_STARVED):
         return
-    for (client, direction), traffic in usage.traffic.items():
-        if traffic.is_starved and traffic.limit:
-            advice.warn_once(_STARVED, direction, client, traffic.limit)
+    for client, direction, budget in budgets:
+        if budget.is_starved and budget.limit:
+            advice.warn_once(_STARVED, direction, client, budget.limit)

@@ -15,23 +15,21 @@ class SecureFindings(NamedTuple):
         Flower's largest rounding error in the last mean; None before the first one.
     untracked : frozenset of str
         The arrays from whose mean the downlink's error could once not be removed.
+    keeps_mean : bool, optional
+        Whether the strategy has returned each secure mean as it was; None before the
+        first. Otherwise it may add noise, which a window would bypass.
     """
 
     is_used: bool = False
     rounding: float | None = None
     untracked: frozenset[str] = frozenset()
+    keeps_mean: bool | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        return {
-            "is_used": self.is_used,
-            "rounding": self.rounding,
-            "untracked": sorted(self.untracked),
-        }
+        return self._asdict() | {"untracked": sorted(self.untracked)}
 
     @classmethod
     def from_state_dict(cls, stored: Mapping[str, Any]) -> SecureFindings:
         """Restore the findings from a checkpoint."""
-        return cls(
-            stored["is_used"], stored["rounding"], frozenset(stored["untracked"])
-        )
+        return cls(**{**stored, "untracked": frozenset(stored["untracked"])})

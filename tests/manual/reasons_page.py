@@ -45,9 +45,9 @@ _SECTIONS = (
     ),
     _Section("Compressed arrays", Reason.DECAYED, Reason.SECURE),
     _Section(
-        "Downlink arrays without a reference", Reason.OWN_MODEL, Reason.NO_REFERENCE
+        "Downlink arrays without a reference", Reason.ALTERNATING, Reason.NO_REFERENCE
     ),
-    _Section("Other bytes", Reason.UNREPORTED, Reason.OVERHEAD),
+    _Section("Other bytes", Reason.OVERHEAD, Reason.OVERHEAD),
 )
 
 

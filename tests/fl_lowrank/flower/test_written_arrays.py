@@ -79,8 +79,10 @@ def test_record_is_converted_only_if_its_dtypes_differ() -> None:
     assert passed["w"].data is like["w"].data
     wide = ArrayRecord({k: Array(np.asarray(a.numpy() + 0.5)) for k, a in like.items()})
     found = match_order_and_dtypes(wide, like)
-    assert {k: a.dtype for k, a in found.items()} == {"w": "float32", "n": "int64"}
-    assert found["n"].numpy() == like["n"].numpy()  # the fraction is truncated
+    assert {k: a.dtype for k, a in found.items()} == {"w": "float32", "n": "float64"}
+    assert found["n"].numpy() == like["n"].numpy() + 0.5
+    mean = ArrayRecord({"n": Array(like["n"].numpy().astype(np.float64))})
+    assert match_order_and_dtypes(mean, like)["n"].data == like["n"].data
 
 
 def test_layout_is_derived_from_a_record() -> None:

@@ -18,6 +18,7 @@ from fl_lowrank.numerics.partial_sums import LowRankPlusSparse
 from fl_lowrank.rng import Rng, stream
 from fl_lowrank.wire.framing import open_sealed, seal
 from fl_lowrank.wire.payloads import pack_body
+from tests.support.update_sums import parse_update
 
 SHAPES = {"a": (40, 30), "a.bias": (40,), "b": (9, 5, 3, 3), "c": (), "d": (0, 3)}
 SPECS = [
@@ -59,7 +60,7 @@ def decoded(data: bytes) -> dict[str, Tensor]:
 def summed(sent: dict[str, bytes], *, exact: bool = False) -> dict[str, Tensor]:
     sums = UpdateSum(LAYOUT, exact=exact)
     for sender, data in sent.items():
-        sums.add_update(sender, sums.parse_update(data))
+        sums.add_update(sender, parse_update(sums, data))
     total, failed = sums.finalize()
     assert not failed
     return total
@@ -117,7 +118,7 @@ def test_one_message_is_added_bit_for_bit() -> None:
 def test_norm_equals_the_norm_of_the_decoded_update(spec: str) -> None:
     (data,) = messages([spec]).values()
     sums = UpdateSum(LAYOUT)
-    found = sums.parse_update(data).norm
+    found = parse_update(sums, data).norm
     expected = torch.cat([x.reshape(-1) for x in decoded(data).values()]).norm()
     if "sketch" in spec:  # the sketched part has no norm until it is decoded
         assert found < expected
@@ -134,7 +135,7 @@ def test_a_corrupted_update_is_rejected_or_summed_as_it_decodes() -> None:
         body[i % len(body)] ^= 1 << rng.randrange(8)
         data, sums = seal(bytes(body)), UpdateSum(LAYOUT, exact=True)
         try:
-            sums.add_update("", sums.parse_update(data))
+            sums.add_update("", parse_update(sums, data))
         except CompressionError:
             num_rejected += 1
             continue
@@ -148,10 +149,10 @@ def test_truncated_update_adds_nothing() -> None:
     """The valid tensors at its start must not remain in the sum."""
     good, bad = messages(["topk(k=7)", "topk(k=7)"]).values()
     sums = UpdateSum(LAYOUT)
-    sums.add_update("good", sums.parse_update(good))
+    sums.add_update("good", parse_update(sums, good))
     for end in (1, 8, len(bad) // 2, len(bad) - 1):
         with pytest.raises(WireError):
-            sums.parse_update(bad[:end])
+            parse_update(sums, bad[:end])
     total, failed = sums.finalize()
     assert not failed
     for name, x in decoded(good).items():
@@ -165,7 +166,7 @@ def test_buffered_updates_use_bounded_memory() -> None:
     sums = UpdateSum(layout_of(x))
     buffered_bytes = []
     for i in range(40):
-        sums.add_update(str(i), sums.parse_update(data))
+        sums.add_update(str(i), parse_update(sums, data))
         parts = [part for _, m, _ in sums._buffer for _, part in m.parts]
         buffered_bytes.append(sum(part.num_bytes for part in parts))
     assert max(buffered_bytes) == 8 * 12 * 10_000 <= 2**20
@@ -189,7 +190,7 @@ def test_sketches_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_sketches_are_decoded_one_by_one_if_their_sum_is_overfull() -> None:
     sent = messages(8 * ["a: sketch(fraction=0.05, capacity=0.07); *: f16()"])
     payloads = UpdateSum(LAYOUT)
-    parts = [payloads.parse_update(data).parts[0][1] for data in sent.values()]
+    parts = [parse_update(payloads, data).parts[0][1] for data in sent.values()]
     with pytest.raises(SketchError):
         type(parts[0]).merged([(part, 1.0) for part in parts])
     total = summed(sent)
@@ -203,9 +204,9 @@ def test_undecodable_sketch_is_reported_and_skipped() -> None:
     x = {"a": torch.randn(40, 30, generator=torch.Generator().manual_seed(5))}
     sums = UpdateSum(layout_of(x))
     good, _ = ModelCodec(spec).encode(x, {}, Rng(0))
-    sums.add_update("good", sums.parse_update(good))
+    sums.add_update("good", parse_update(sums, good))
     full = overfull(spec)
-    sums.add_update("bad", sums.parse_update(full))
+    sums.add_update("bad", parse_update(sums, full))
     total, failed = sums.finalize()
     assert list(failed) == ["bad"]
     assert "tensor 'a': sketch: " in str(failed["bad"])

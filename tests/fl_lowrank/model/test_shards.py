@@ -33,6 +33,7 @@ from fl_lowrank.model.writing import UpdateWriter
 from fl_lowrank.rng import Rng
 from fl_lowrank.runtime import blocks
 from fl_lowrank.wire.framing import open_sealed, seal
+from tests.support.update_sums import parse_update
 
 SHAPE, NUM_LAYERS = (160, 96), 12
 SHARD = 4 * (160 * 96 + 160)  # one layer
@@ -216,7 +217,7 @@ def test_sum_of_differently_sharded_updates(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv(SHARD_BYTES_VARIABLE, str(SHARD))
     sums = UpdateSum(LAYOUT)
     for i, data in enumerate(messages):
-        sums.add_update(str(i), sums.parse_update(data), i + 1.0)
+        sums.add_update(str(i), parse_update(sums, data), i + 1.0)
     total, failed = sums.finalize()
     assert isinstance(total, LazyTensors)
     assert not failed
@@ -240,7 +241,7 @@ def test_only_a_model_of_many_shards_is_decoded_again(
     monkeypatch.setattr(Part, "payload", lambda x: reads.update([x.names]) or read(x))
     sums = UpdateSum(layout)
     for client in range(20):  # more than the buffer holds
-        sums.add_update(str(client), sums.parse_update(data))
+        sums.add_update(str(client), parse_update(sums, data))
     total, _ = sums.finalize()
     for name in layout:
         expected = 20 * decoded[name].double()
@@ -255,7 +256,7 @@ def test_invalid_last_shard_is_rejected_before_summation() -> None:
     data, _ = ModelCodec("waterfill(ratio=0.03)").encode(make_update(), {}, Rng(0))
     body = open_sealed(data).take()
     with pytest.raises(WireError, match=r"tensor '11.weight'"):
-        UpdateSum(LAYOUT).parse_update(seal(body[:-20] + b"\xff" * 20))
+        parse_update(UpdateSum(LAYOUT), seal(body[:-20] + b"\xff" * 20))
 
 
 def test_spilled_tensors_are_read_back_and_checkpointed() -> None:
@@ -330,7 +331,7 @@ def test_two_shards_are_in_progress_at_a_time(
         data, _ = ModelCodec("powersgd(rank=1)").encode(update, {}, Rng(0))
         sums = UpdateSum(layout_of(update))
         for client in "abcd":
-            sums.add_update(client, sums.parse_update(data))
+            sums.add_update(client, parse_update(sums, data))
         dict(sums.finalize()[0])
     finally:
         torch.set_num_threads(threads)
@@ -391,7 +392,7 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
         assert factors.count("matrices")
         assert residual.kind.name == "levels"
     sums = UpdateSum(layout)
-    sums.add_update("client", sums.parse_update(data), 2.0)
+    sums.add_update("client", parse_update(sums, data), 2.0)
     total, _ = sums.finalize()
     for name, x in ModelCodec.decode(data, layout).items():
         torch.testing.assert_close(total[name], 2.0 * x.double(), rtol=1e-5, atol=1e-4)

@@ -12,6 +12,7 @@ from fl_lowrank.model.compressed_sum import UpdateSum
 from fl_lowrank.rng import stream
 from fl_lowrank.wire.framing import seal
 from tests.support.instances import INSTANCES
+from tests.support.update_sums import parse_update
 
 DRAWS = stream(1, "tied")
 
@@ -75,7 +76,7 @@ def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) ->
     expected = {name: torch.zeros(60, 20, dtype=torch.float64) for name in layout}
     for i, is_tied in enumerate(tied):
         data = encoded(update(i, tied=bool(is_tied)), spec)
-        sums.add_update(str(i), sums.parse_update(data), weight=i + 1.0)
+        sums.add_update(str(i), parse_update(sums, data), weight=i + 1.0)
         for name, x in ModelCodec.decode(data, layout).items():
             expected[name] += (i + 1.0) * x
     found, _ = sums.finalize()

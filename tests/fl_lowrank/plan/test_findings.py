@@ -4,11 +4,7 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-import torch
 
-from fl_lowrank.compat.plans import convert_findings
-from fl_lowrank.flower.conversions import record_of_views
-from fl_lowrank.flower.model import Model as Records
 from fl_lowrank.plan.facts import Patterns
 from fl_lowrank.plan.findings import (
     Finding,
@@ -19,7 +15,6 @@ from fl_lowrank.plan.findings import (
 )
 from fl_lowrank.plan.rules import Reason
 from fl_lowrank.plan.uplink import TrainedArrays, UplinkPlanner, UplinkSettings
-from fl_lowrank.wire.requests import TRAIN, Request
 from tests.support.random_arrays import noise
 
 Model = dict[str, np.ndarray]
@@ -173,7 +168,7 @@ def test_a_name_keeps_its_identity_until_its_shape_changes() -> None:
 def test_findings_round_trip() -> None:
     entries = noise(0, (2, 9)).astype(np.float64)
     findings = {
-        "w\nü": Finding(7, Reason.PRUNED, is_delta=True, entries=entries),
+        "w\nü": Finding(7, Reason.DELTA, is_delta=True, entries=entries),
         "b": Finding(8, Reason.DEFAULT, is_recomputed=True),
     }
     found = unpack_findings(pack_findings(findings))
@@ -182,19 +177,7 @@ def test_findings_round_trip() -> None:
     assert unpack_findings(pack_findings({})) == {}
 
 
-def test_findings_of_release_0_6_are_converted() -> None:
-    model = {"v": noise(0, (3,)), "steps": np.arange(2), "head": noise(1, (2, 2))}
-    state = {
-        "lossless/before": torch.arange(7.0, dtype=torch.float64),
-        "lossless/after": -torch.arange(7.0, dtype=torch.float64),
-        "lossless/own": torch.tensor([0.0, 1.0]),
-        "positive/v": torch.zeros(1),
-    }
-    request = Request(TRAIN, bytes(16), 1, (1, 1), 0, 5, 1.0, 1e10)
-    found = convert_findings(state, Records({"": record_of_views(model)}), request)
-    identities = identify_arrays(model)
-    assert found == {
-        "v": Finding(identities["v"], Reason.ONE_SIGN),
-        "head": Finding(identities["head"], Reason.DEFAULT, is_recomputed=True),
-    }
-    assert found["head"].entries.tolist() == [[3, 4, 5, 6], [-3, -4, -5, -6]]
+def test_a_former_reason_counts_as_none() -> None:
+    data = pack_findings({"w": Finding(7, Reason.UNEVEN)})
+    found = unpack_findings(data.replace(b"uneven", b"pruned"))
+    assert found == {"w": Finding(7, Reason.DEFAULT)}

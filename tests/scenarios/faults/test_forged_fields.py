@@ -27,7 +27,7 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.wire.framing import DTYPES
 from fl_lowrank.wire.manifest import Manifest, Record
 from fl_lowrank.wire.payloads import TensorLayout
-from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request, UpdateNorms
+from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 from tests.support.invalid_replies import encoded, on_reply
 from tests.support.small_runs import app_of, logged, partition_of, record_of, train
 
@@ -123,7 +123,6 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "lossy": PAYLOADS,
     "exact": PAYLOADS,
     "corrections": st.binary(max_size=20) | CORRECTIONS,
-    "norms": st.none() | st.builds(UpdateNorms, FLOAT32, FLOAT32, FLOAT32),
     "nmse": st.none() | FLOAT32,
     "is_starved": st.booleans(),
 }

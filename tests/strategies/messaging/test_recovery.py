@@ -13,7 +13,8 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.strategies import Compressed, CompressedGrid
-from fl_lowrank.strategies.messaging.recovery import Fallback, Recovery
+from fl_lowrank.strategies.messaging.recovery import Recovery
+from fl_lowrank.strategies.messaging.recovery_states import Fallback, State
 from fl_lowrank.tools.testing import LOST, Fault, LoopbackGrid, ScriptedFaults
 from tests.support.small_runs import (
     Arrays,
@@ -186,7 +187,7 @@ def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) ->
 )
 def test_only_a_fallback_after_failures_outlasts_a_resume(cause, expected) -> None:
     """A run of one round is uncompressed, but may be resumed for many more."""
-    stored = Recovery(uncompressed=True, cause=cause).state_dict(exact=[])
+    stored = Recovery(State(Fallback.UNCOMPRESSED), cause).state_dict(exact=[])
     resumed = Recovery()
     resumed.load_state_dict("Compressed", stored, exact=[])
     assert resumed.fallback is expected

@@ -18,6 +18,7 @@ from fl_lowrank.numerics.entries import true_indices
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Payload, State
 from tests.support.compressing import error, send
+from tests.support.update_sums import parse_update
 
 RNG = fll.rng.stream(0, "waterfill")
 
@@ -98,7 +99,7 @@ def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     assert encoded.measure_shared_nmse() == pytest.approx(error(*joint), rel=0.02)
     alone = ModelCodec.decode(data, layout, alone=True)
     total = UpdateSum(layout)
-    total.add_update("a", total.parse_update(data), 2.0)
+    total.add_update("a", parse_update(total, data), 2.0)
     for name, found in total.finalize()[0].items():
         assert error(decoded[name], alone[name]) < 1e-10
         assert error(2.0 * decoded[name], found) < 1e-10
@@ -271,7 +272,7 @@ def test_relative_steps_treat_tensors_of_any_scale_alike() -> None:
     assert max(errors.values()) < 0.06, errors
     # The same holds when the update is accumulated without decoding.
     total = UpdateSum(layout_of(update))
-    total.add_update("a", total.parse_update(data), 2.0)
+    total.add_update("a", parse_update(total, data), 2.0)
     for name, x in total.finalize()[0].items():
         assert error(2.0 * decoded[name], x) < 1e-10
 

@@ -29,7 +29,8 @@ def spread_indices(size: int, most: int) -> NDArray[np.int64]:
 
 def sample_entries(x: NDArray[Any], most: int = 256) -> Entries:
     """Return up to ``most`` evenly spread entries of an array, as float64."""
-    return x.reshape(-1)[spread_indices(x.size, most)].astype(np.float64)
+    entries: Entries = x.reshape(-1)[spread_indices(x.size, most)].astype(np.float64)
+    return entries
 
 
 def find_levels(x: NDArray[Any], most: int) -> NDArray[Any] | None:

@@ -177,7 +177,7 @@ def _read_gaps(data: bytes, universe: int, form: int) -> NDArray[np.int64]:
             f"{universe}, found a minimum of {gaps.min()} and a sum of "
             f"{gaps.sum(dtype=np.float64):.3g}; the data are corrupted"
         )
-    places = np.cumsum(gaps + 1) - 1
+    places: NDArray[np.int64] = np.cumsum(gaps + 1) - 1
     if not 0 <= int(places[-1]) < universe:
         raise WireError(
             f"decode_indices: expected indices below {universe}, found {places[-1]}; "

@@ -226,10 +226,8 @@ def table_bits(
     """
     runs = _run_lengths(slots).astype(np.float64)
     run_bits = (2 * np.frexp(runs)[1] - 1).sum()
-    bits: NDArray[np.float64] = run_bits + rice_bits(_zigzag_differences(levels)).min(
-        axis=-1, initial=1e9
-    )
-    return bits
+    level_bits = rice_bits(_zigzag_differences(levels)).min(axis=-1, initial=10**9)
+    return np.asarray(run_bits + level_bits, np.float64)
 
 
 def rice_bits(numbers: NDArray[np.int64]) -> NDArray[np.int64]:

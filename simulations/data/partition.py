@@ -270,7 +270,7 @@ def _draw_dirichlet(
     Unlike the probabilities, their logarithms do not underflow for a tiny alpha.
     """
     classes = range(labels.max() + 1)
-    pools = [list(rng.permutation(np.flatnonzero(labels == c))) for c in classes]
+    pools = [rng.permutation(np.flatnonzero(labels == c)).tolist() for c in classes]
     shape = len(sizes), len(pools)
     # Gamma(alpha) is distributed like Gamma(alpha + 1) * Uniform ** (1 / alpha).
     logs = np.log(rng.gamma(alpha + 1, size=shape)) - rng.exponential(1 / alpha, shape)

@@ -163,7 +163,7 @@ class JointQuantizer:
     def _convert_steps(self, *steps: float) -> Floats:
         """Clamp steps to `step_range`, and convert them to the working unit."""
         limits = self.step_range if self.peak else (1.0, 1.0)
-        return np.clip(steps, *limits) / self._unit
+        return np.array(steps, np.float64).clip(*limits) / self._unit
 
     def plan(self, step: float, pieces: Sequence[Tensor] = ()) -> bool:
         """Select the ranks that suit a step.

@@ -209,7 +209,7 @@ class MatrixBatch:
     def needs_components(self) -> bool:
         """Whether the selected ranks call for more components."""
         count = self._vectors.shape[2]
-        return count < self._max_components and self.ranks.max() > _USABLE * count
+        return count < self._max_components and int(self.ranks.max()) > _USABLE * count
 
     def add_components(self, x: Tensor) -> None:
         """Compute another block of components, or two if nearly all are selected."""

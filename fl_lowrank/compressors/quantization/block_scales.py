@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ...errors import SettingError
@@ -150,7 +151,7 @@ def choose_scales(sizes: Tensor, *, up: bool) -> Scales:
     exact = np.ldexp(exact, -exponent)
     exact = np.where(exact < _LEAST, 0.0, exact)
     wide = len(exact) == 1 or bool(((exact > 0.0) & (exact < _LEAST_HALF)).any())
-    values = exact.astype(np.float32 if wide else np.float16)
+    values: NDArray[np.floating] = exact.astype(np.float32 if wide else np.float16)
     wrong = values < exact if up else values > exact
     values[wrong] = np.nextafter(values, np.inf if up else -np.inf)[wrong]
     return Scales(torch.from_numpy(values).to(sizes.device), exponent)

@@ -67,7 +67,7 @@ def read_classes(column: Column, lines: Sequence[int]) -> tuple[Array, list[str]
     """Return the number of each row's class, and the names of the classes."""
     labels, names = number_values(column, _rewrite_number)
     if "" in names:
-        rows = np.flatnonzero(labels == names.index(""))
+        rows = np.flatnonzero(labels == names.index("")).tolist()
         raise SimulationError(
             f"expected a label in the column {column.name!r} on line {lines[rows[0]]}, "
             f"found an empty cell ({len(rows):,} in all); fill in the labels, or "
@@ -94,8 +94,8 @@ def explain_single_rows(
     labels: Array, names: Sequence[str], lines: Sequence[int]
 ) -> Iterator[str]:
     """Yield a warning if classes have only one row, and so no test sample."""
-    rows = np.flatnonzero(np.bincount(labels)[labels] == 1)
-    if len(rows):
+    rows = np.flatnonzero(np.bincount(labels)[labels] == 1).tolist()
+    if rows:
         more = f" ({len(rows):,} such classes in all)" if len(rows) > 1 else ""
         yield (
             f"The class {quote_cell(names[labels[rows[0]]])} has only one row, on line "

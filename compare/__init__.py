@@ -21,10 +21,10 @@ _IMPORTED_FIRST = (
 )
 
 if TYPE_CHECKING:
+    from .api import compare_app
     from .comparison import Comparison
     from .effect import Effect
     from .record import AppError, RunRecord
-    from .runs import compare_app
     from .verdict import Verdict
 else:
     _import_name = import_on_use(
@@ -35,7 +35,7 @@ else:
             "Effect": ".effect:Effect",
             "RunRecord": ".record:RunRecord",
             "Verdict": ".verdict:Verdict",
-            "compare_app": ".runs:compare_app",
+            "compare_app": ".api:compare_app",
         },
     )
     __dir__ = build_dir(__name__)

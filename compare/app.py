@@ -1,5 +1,6 @@
 """An app's components and run config, from its ``pyproject.toml`` or from objects."""
 
+import hashlib
 import io
 import pickle
 import re
@@ -11,6 +12,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 import cloudpickle
+import torch
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
@@ -19,6 +21,8 @@ from .record import AppError
 from .workspace import Relocation, is_absolute_path
 
 DEFAULT_CLIENTS = 10
+#: How cloudpickle names each class that it pickles by value.
+_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")
 _COUNT_KEY = re.compile(r"(.*\.)?num[-_](clients|partitions|supernodes)")
 
 
@@ -27,6 +31,7 @@ class App:
     """An app that another process can load.
 
     ``components`` holds its ServerApp and ClientApp, by import path or pickled.
+    ``digest`` identifies pickled ones across processes.
     """
 
     folder: Path
@@ -35,6 +40,7 @@ class App:
     num_clients: int = DEFAULT_CLIENTS
     node_configs: list[dict[str, Any]] | None = None
     has_client_app: bool = True
+    digest: str = ""
 
     def load[Component](
         self, kind: type[Component], relocation: Relocation
@@ -71,9 +77,20 @@ class _PathUnpickler(pickle.Unpickler):
         return self._relocation.move(pickle.loads(pid))
 
 
-def _pickle(component: object) -> bytes:
+class _StablePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Leaves out what differs between processes: IDs of classes, and addresses."""
+
+    def persistent_id(self, value: object) -> bytes | None:
+        if torch.is_storage(value):
+            file = io.BytesIO()
+            torch.save(value, file)
+            return hashlib.sha256(file.getbuffer()).digest()
+        return b"" if isinstance(value, str) and _RANDOM_ID.fullmatch(value) else None
+
+
+def _pickle(component: object, pickler: Any = _PathPickler) -> bytes:
     file = io.BytesIO()
-    _PathPickler(file).dump(component)
+    pickler(file).dump(component)
     return file.getvalue()
 
 
@@ -129,9 +146,12 @@ def pack_app(
         client = ClientApp(client_fn=client)
     try:
         components = _pickle(server), _pickle(client)
+        digest = hashlib.sha256(_pickle((server, client), _StablePickler)).hexdigest()
     except Exception as error:  # objects choose their own exceptions
         raise AppError(
             f"expected an app that can be sent to another process, found: {error}. "
             "Create that object inside the function that uses it"
         ) from error
-    return App(Path.cwd(), components, run_config, has_client_app=has_client_app)
+    return App(
+        Path.cwd(), components, run_config, has_client_app=has_client_app, digest=digest
+    )

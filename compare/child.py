@@ -2,11 +2,14 @@
 
 import os
 import pickle
+import site
 import sys
+import sysconfig
 import threading
 import time
 import traceback
 from contextlib import suppress
+from inspect import getattr_static
 from pathlib import Path
 
 import psutil
@@ -39,12 +42,32 @@ def serve_job() -> None:
         )
     if name == "server":
         record = ServerProcess(job, folder, relocation).run()
+        _publish_imports(folder, name)
         publish(folder / "record", pickle.dumps(record))
         if record.error:  # wait to be killed, or exit handlers bury the app's output
             threading.Event().wait()
     else:
         index = job.name_client_processes().index(name)
-        ClientProcess(job, folder, index).run(relocation)
+        try:
+            ClientProcess(job, folder, index).run(relocation)
+        finally:  # a script may call ``sys.exit``
+            _publish_imports(folder, name)
+
+
+def _publish_imports(folder: Path, name: str) -> None:
+    """List the imported files that belong neither to Python nor to a library."""
+    libraries = [sysconfig.get_path("stdlib"), *site.getsitepackages()]
+    libraries.append(site.getusersitepackages())
+    # Plain attribute access would load lazy modules.
+    files = (getattr_static(x, "__file__", None) for x in sys.modules.copy().values())
+    paths = [
+        Path(os.path.normpath(file))
+        for file in files
+        if isinstance(file, str)
+        and os.path.isabs(file)
+        and not file.startswith(tuple(path + os.sep for path in libraries))
+    ]
+    publish(folder / f"{name}.imports", pickle.dumps(paths))
 
 
 def _list_resources() -> dict[str, float]:

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import shlex
 import signal
 import sys
 from collections import ChainMap
@@ -14,8 +15,8 @@ from fl_lowrank.errors import CompressionError, SettingError
 from fl_lowrank.parsing.command import Parser, normalize_flags, parse_float, parse_int
 from fl_lowrank.runtime.system import STOP_SIGNALS
 
+from .api import COMMAND, compare_app
 from .configs import read_config
-from .runs import compare_app
 
 
 def parse_config(text: str) -> dict[str, Any]:
@@ -76,7 +77,7 @@ def _create_parser() -> argparse.ArgumentParser:
     add_list("--federation-config", type=parse_config, metavar="CONFIG",
         help="as for flwr run; only num-supernodes has an effect")
     add("--seeds", type=parse_int, default=1, metavar="N",
-        help="runs with each setting; a standard error needs 2 or more (default: 1)")
+        help="runs with each setting; measuring the noise needs 2 or more (default: 1)")
     add("--no-control", dest="control", action="store_false",
         help="skip the noise control, a run per seed that only rounds the updates")
     add("--presets", nargs="*", default=["default", "compact"], metavar="NAME",
@@ -97,7 +98,9 @@ def _create_parser() -> argparse.ArgumentParser:
     add_list("--share", metavar="PATH",
         help="use this path in place, instead of a copy per run, e.g. data or ../data")
     add("--json", action="store_true", help="print JSON instead of the table")
-    add("--out", metavar="FOLDER", help="write the table, JSON, plots and logs there")
+    add("--out", metavar="FOLDER",
+        help="write the table, JSON, plots and logs there, and keep the runs for a "
+        "later call with more seeds")
     # fmt: on
     return parser
 
@@ -140,6 +143,18 @@ def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
     return options
 
 
+def _split_at_seeds(arguments: Sequence[str]) -> tuple[str, str]:
+    """Return the command line before and after the number of seeds."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    start = stop = end
+    for index, word in enumerate(normalize_flags(arguments[:end])):
+        flag, sign, _ = word.partition("=")
+        if flag.startswith("--se") and "--seeds".startswith(flag):  # as argparse does
+            start, stop = index, index + (1 if sign else 2)
+    before = shlex.join(["fl-lowrank", "compare", *arguments[:start], "--seeds"])
+    return f"{before} ", f" {shlex.join(arguments[stop:])}".rstrip()
+
+
 def main(arguments: Sequence[str]) -> int:
     """Print the comparison, and return the exit code."""
     options = _parse_options(arguments)
@@ -153,7 +168,8 @@ def main(arguments: Sequence[str]) -> int:
         if signal.getsignal(number) != signal.SIG_IGN  # as under nohup
     }
     try:
-        comparison = compare_app(**options)
+        with COMMAND.set(_split_at_seeds(arguments)):
+            comparison = compare_app(**options)
     except (CompressionError, OSError) as error:
         print(f"fl-lowrank compare: {error}", file=sys.stderr)
         return 2

@@ -32,6 +32,8 @@ class Comparison(Measurements):
         The metrics for which ``"higher"`` or ``"lower"`` was declared to be better.
     app_name : str
         The name of the app's folder, which the plots show.
+    command : tuple of str
+        What precedes and follows the number, where a verdict asks for more seeds.
     effects : dict
         The `Effect` of plain Flower and of each setting that has a finished run.
     control : Effect, optional

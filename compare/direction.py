@@ -16,9 +16,9 @@ _SCORE = re.compile(
     r"accuracy|precision|recall|sensitivity|specificity|acc\d*|f[12]|f1?score|t[pn]r"
     r"|(roc|pr)?auc|auroc|auprc?|m?ap\d*|m?iou|m?dice|dsc|jaccard|kappa|mcc|matthews"
     r"|rouge(l|lsum|\d)?|(sacre)?bleu\d?|meteor|chrf|exactmatch|ndcg|mrr|hits?|cindex"
-    r"|r2|ssim|pearsonr?|spearmanr?|concordance"
+    r"|r2|ssim|pearsonr?|spearmanr?|concordance|success|win"
 )
-_HIGHER_IS_BETTER = re.compile(rf"{_SCORE.pattern}|reward|psnr")
+_HIGHER_IS_BETTER = re.compile(rf"{_SCORE.pattern}|rewards?|rew|returns?|psnr")
 _TOP_K = re.compile(r"top\d+")
 _EVALUATION = re.compile(r"eval(uate|uation)?|val(id|idation)?|test(ing)?|dev")
 #: Words that say where or how a metric is computed. Any other word may reverse the
@@ -32,7 +32,7 @@ _NEUTRAL = re.compile(
     r"|root|squared|absolute|log|roc|pr|binary|categorical|sparse"
     r"|pixel|voxel|token|word|char(acter)?|sentence|sequence|image|b?box|mask"
     r"|seg(mentation)?|cls|classification|multi(class|label)|recon(struction)?"
-    r"|cohens?"
+    r"|cohens?|episodes?|episodic|ep|rollout|cumulative|discounted"
 )
 #: Words that say which loss is meant. Next to a score, as in ``dice_ce``, the name
 #: suggests both directions, and so has none.
@@ -52,6 +52,12 @@ _PHRASES = {
 }
 #: Ultralytics marks the metrics of boxes, masks and poses in this way.
 _TASK_SUFFIX = re.compile(r"\([BMP]\)$")
+_MACHINE = re.compile(
+    r"(run|wall)?times?|timer|timing|timestamp|duration|elapsed|latency|seconds?|secs?"
+    r"|ms|throughput|cpu|gpu|v?ram|mem|memory|rss|loadavg"
+)
+#: The time of an episode may be what an agent has learned to extend.
+_SIMULATED = re.compile(r"episodes?|ep|survival")
 _NEGATION = re.compile(r"(^|\s)(1|100)?\s*[-/]")
 
 
@@ -87,6 +93,15 @@ def is_training_metric(metric: str) -> bool:
     """Return whether a metric comes from training, and not from held-out data."""
     source, *words = _split_words(metric)
     return source == "train" and not any(map(_EVALUATION.fullmatch, words))
+
+
+def is_about_machine(metric: str) -> bool:
+    """Return whether a name means a duration or a machine's load, and no quality."""
+    words = _split_words(metric)
+    others = _LOWER_IS_BETTER, _HIGHER_IS_BETTER, _SIMULATED
+    return any(map(_MACHINE.fullmatch, words)) and not any(
+        pattern.fullmatch(word) for pattern in others for word in words
+    )
 
 
 def _split_words(metric: str) -> list[str]:

@@ -1,17 +1,22 @@
 """Tells the effect of a setting on one metric from noise."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from statistics import stdev
+from typing import Self
 
-from .direction import find_direction, is_score, is_training_metric, measure_harm
+from .direction import find_direction, is_training_metric, measure_harm
 from .effect import Pair, compute_mean, pair_last_values
 from .measurements import Measurements
 from .record import CONTROL
+from .units import Unit, choose_unit
 
 #: The 97.5% quantiles of Student's t, by the least number of seeds that they apply to.
-_QUANTILES = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 20: 2.09}
+_QUANTILES = {
+    **{2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36, 9: 2.31},
+    **{10: 2.26, 12: 2.20, 15: 2.14, 20: 2.09, 30: 2.05, 60: 2.00},
+}
 #: Fractions of a metric's value: a loss that does not count, and the largest one that
 #: may hide in the noise unless the metric has a tolerance.
 _NEGLIGIBLE = 0.001
@@ -33,12 +38,14 @@ class Evidence:
     ----------
     value, scale : float
         Plain Flower's result, and the positive size that fractions refer to.
-    points_per_unit : float, optional
-        Converts a score, such as an accuracy, to percentage points.
+    num_seeds : int
+        The number of pairs of runs that report the metric.
     margin : float, optional
         Half of the 95% confidence interval; None without several seeds.
     progress : float
         By how much plain Flower improves the metric, beyond the scatter of its curves.
+    control_deviation : float
+        How far the noise control has moved the metric in any round; inf if unknown.
     """
 
     metric: str
@@ -46,12 +53,14 @@ class Evidence:
     tolerance: float | None
     value: float
     scale: float
-    points_per_unit: float | None
+    unit: Unit
+    num_seeds: int
     difference: float
     harm: float
     margin: float | None
     progress: float
     is_obvious: bool
+    control_deviation: float
 
     @property
     def measures_quality(self) -> bool:
@@ -86,6 +95,12 @@ class Evidence:
         return self.harm > _MATTERS_IN_EVALUATION * self.scale
 
     @property
+    def is_alarming(self) -> bool:
+        """Whether the loss is unacceptable if it is real, and unlike the control's."""
+        usual = 2 * self.control_deviation if self.control_deviation < math.inf else 0.0
+        return self.matters and self.harm > max(self.acceptable_loss, usual)
+
+    @property
     def possible_loss(self) -> float:
         """The largest loss within the confidence interval."""
         return math.inf if self.margin is None else max(self.harm + self.margin, 0.0)
@@ -101,6 +116,19 @@ class Evidence:
         hidden = max(2 * self.possible_loss, _NEGLIGIBLE * self.scale)
         return self.measures_quality and self.progress > hidden
 
+    @property
+    def has_improved(self) -> bool:
+        """Whether plain Flower improves the metric, whatever the setting does."""
+        return self.measures_quality and self.progress > _NEGLIGIBLE * self.scale
+
+    def extrapolate(self, factor: float) -> Self:
+        """Return the evidence of ``factor`` times the seeds, with the same spread."""
+        if self.margin is None:
+            return self
+        count = round(factor * self.num_seeds)
+        spread = self.margin / compute_margin(1.0, self.num_seeds)
+        return replace(self, num_seeds=count, margin=compute_margin(spread, count))
+
 
 def weigh_metric(results: Measurements, pairs: list[Pair], metric: str) -> Evidence:
     """Return what pairs of runs show about a metric that both runs report."""
@@ -111,7 +139,6 @@ def weigh_metric(results: Measurements, pairs: list[Pair], metric: str) -> Evide
         for plain, _ in pairs
         if (curve := plain.curves.get(metric))
     ]
-    largest = max((value for curve in curves for value in curve), default=0.0)
     scale = max(
         compute_mean(abs(old) for old, _ in values),
         _ROUNDING / _NEGLIGIBLE * max(map(abs, curves[0]), default=0.0),
@@ -121,32 +148,33 @@ def weigh_metric(results: Measurements, pairs: list[Pair], metric: str) -> Evide
     difference = compute_mean(gaps) if is_finite else math.nan
     margin = None
     if is_finite and len(gaps) > 1 and not results.has_fixed_seed:
-        margin = _compute_margin(results, metric, gaps)
+        margin = compute_margin(_measure_spread(results, metric, gaps), len(gaps))
     direction = find_direction(metric, results.directions)
     signs = [direction] if direction else [1, -1]
     least_harm = min(measure_harm(metric, gap, results.directions) for gap in gaps)
-    obvious = max(_OBVIOUS * _find_deviation(results, metric), _ACCEPTABLE * scale)
+    deviation = _find_deviation(results, metric)
+    obvious = max(_OBVIOUS * deviation, _ACCEPTABLE * scale)
     return Evidence(
         metric,
         direction,
         tolerance=results.match_tolerances().get(metric),
         value=compute_mean(old for old, _ in values),
         scale=scale,
-        points_per_unit=_find_points_per_unit(metric, largest),
+        unit=choose_unit(results, metric),
+        num_seeds=len(gaps),
         difference=difference,
         harm=measure_harm(metric, difference, results.directions),
         margin=margin,
         progress=max(_measure_progress(curves, sign) for sign in signs),
         is_obvious=not is_finite or least_harm > obvious,
+        control_deviation=deviation,
     )
 
 
-def _find_points_per_unit(metric: str, largest: float) -> float | None:
-    """Return 100 for a score that is a fraction, and 1 for a percentage."""
-    largest /= 1 + _ROUNDING
-    if not is_score(metric) or largest > 100:
-        return None
-    return 100.0 if largest <= 1 else 1.0
+def compute_margin(spread: float, num_seeds: int) -> float:
+    """Return half of a mean's 95% confidence interval, from a standard deviation."""
+    quantile = min(value for count, value in _QUANTILES.items() if count <= num_seeds)
+    return quantile * spread / math.sqrt(num_seeds)
 
 
 def _measure_progress(curves: list[list[float]], direction: int) -> float:
@@ -167,8 +195,8 @@ def _measure_progress(curves: list[list[float]], direction: int) -> float:
     return min(gains) - 2 * scatter
 
 
-def _compute_margin(results: Measurements, metric: str, gaps: list[float]) -> float:
-    """Return half of the confidence interval of the mean difference.
+def _measure_spread(results: Measurements, metric: str, gaps: list[float]) -> float:
+    """Return the standard deviation of the differences.
 
     A few differences can agree by chance, so the control's spread is the minimum. Its
     mean is ignored: a control that is harmed excuses nothing.
@@ -178,8 +206,7 @@ def _compute_margin(results: Measurements, metric: str, gaps: list[float]) -> fl
     noise = [new - old for old, new in values if math.isfinite(new - old)]
     if len(noise) > 1:
         spread = max(spread, stdev(noise))
-    quantile = min(value for count, value in _QUANTILES.items() if count <= len(gaps))
-    return quantile * spread / math.sqrt(len(gaps))
+    return spread
 
 
 def _find_deviation(results: Measurements, metric: str) -> float:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from fl_lowrank.errors import SettingError
 
+from .direction import find_direction, is_about_machine
 from .effect import Effect, Pair, compute_effect, read_last_values
 from .record import CONTROL, PLAIN, RunRecord
 
@@ -24,6 +25,7 @@ class Measurements:
     changed_files: list[str] = field(default_factory=list)
     directions: dict[str, str] = field(default_factory=dict)
     app_name: str = field(default="", init=False)
+    command: tuple[str, str] = field(default=("--seeds ", ""), init=False)
 
     @property
     def effects(self) -> dict[str, Effect]:
@@ -85,6 +87,21 @@ class Measurements:
             metric
             for metric in self.runs[PLAIN][0].curves
             if metric not in limited and all(_is_constant(metric, x) for x in pairs)
+        ]
+
+    def list_timers(self) -> list[str]:
+        """Return the metrics that measure the machine, such as durations and CPU load.
+
+        A name may tell that, or a difference between two runs with the same models.
+        Metrics with a direction or a tolerance never count.
+        """
+        unstable = self.subtract_repetition() if self.is_repeatable else {}
+        limited = self.match_tolerances()
+        return [
+            metric
+            for metric in self.runs[PLAIN][0].curves
+            if (metric in unstable or is_about_machine(metric))
+            and not (metric in limited or find_direction(metric, self.directions))
         ]
 
     def subtract_repetition(self) -> dict[str, float]:

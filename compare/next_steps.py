@@ -6,7 +6,6 @@ from typing import Any
 from fl_lowrank.strategies.ledger import Direction, Entry, Purpose
 from fl_lowrank.strategies.reporting.advice import (
     describe_small_model,
-    format_array_table,
 )
 from fl_lowrank.strategies.reporting.evidence import is_due_to_dtypes
 from fl_lowrank.strategies.reporting.formatting import format_size
@@ -14,10 +13,11 @@ from fl_lowrank.strategies.reporting.initial_cost import (
     NOTABLE_SHARE,
     InitialCost,
     estimate_initial_cost,
-    list_advised_lines,
 )
 
+from .costly_arrays import format_costly_arrays
 from .effect import Effect
+from .findings import collect_findings
 from .layout import wrap_text
 from .measurements import Measurements
 from .pairing import DEFAULTS
@@ -26,8 +26,7 @@ from .record import PLAIN, RunRecord
 #: A lower compression ratio is explained by the costliest arrays.
 _GOOD_RATIO = 10.0
 #: A lower one is not worth a change to the app.
-USEFUL_RATIO = 1.2
-_NUM_ARRAYS = 4
+_USEFUL_RATIO = 1.2
 #: Flower's own overhead exceeds messages of up to this size.
 _TINY_BYTES = 2000
 
@@ -35,8 +34,10 @@ _TINY_BYTES = 2000
 def list_next_steps(
     comparison: Measurements, effects: Mapping[str, Effect]
 ) -> Iterator[str]:
-    """Yield the costliest arrays of the first setting, and the lines to add."""
-    if not (names := list(effects)[1:]):
+    """Yield the costliest arrays and the lines to add, for settings that do no harm."""
+    findings = {x: collect_findings(comparison, x) for x in effects if x != PLAIN}
+    names = [name for name, found in findings.items() if found and found.is_advisable]
+    if not names:
         return
     plain, run = comparison.list_pairs(names[0])[0]
     lossless = _list_lossless_directions(comparison, names[0])
@@ -50,24 +51,45 @@ def list_next_steps(
         size = format_size(_TINY_BYTES)
         yield f"No message exceeds {size}, so this app does not need compression."
         return
-    rows = _select_costly_arrays(run)
     # If only the initial model keeps the ratio low, its own advice says more.
     ratio = _predict_ratio(plain, run) or effects[names[0]].ratio
-    if ratio < _GOOD_RATIO and rows and not lossless:
-        lines = [
-            f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x. Costliest arrays:"
-        ]
-        table = format_array_table(rows).expandtabs(2)
-        lines += [wrap_text(line, indent="    ") for line in table.splitlines()]
-        yield "\n".join(lines)
-    if useful := [name for name in names if effects[name].ratio > USEFUL_RATIO]:
+    if ratio < _GOOD_RATIO and not lossless:
+        tried = (_read_arguments(comparison, x)["preset"] for x in comparison.settings)
+        table = format_costly_arrays(
+            run,
+            _read_arguments(comparison, names[0]),
+            may_compress_more=len(names) == len(findings) and "compact" not in tried,
+        )
+        if table:
+            title = f"With {names[0]}, the ratio is below {_GOOD_RATIO:g}x."
+            yield f"{title} Costliest arrays:\n{table}"
+    if useful := [name for name in names if effects[name].ratio > _USEFUL_RATIO]:
         yield "\n".join(_list_lines(plain, {n: comparison.settings[n] for n in useful}))
-    else:
+    elif len(names) == len(findings):
         yield "None of these settings saves much traffic in this app."
     for name in names:
         if lines := list(_advise_initial_model(name, *comparison.list_pairs(name)[0])):
             yield "\n".join(lines)
             break
+
+
+def suggest_alternative(comparison: Measurements, name: str) -> str:
+    """Name the compared setting that saves most without harm, or else a new one."""
+    effects = comparison.effects
+    presets = {x for x, given in comparison.settings.items() if "preset" in given}
+    ratios = {}
+    for other, effect in effects.items():
+        is_stronger = {name, other} <= presets and effect.ratio > effects[name].ratio
+        if other == name or effect.ratio <= _USEFUL_RATIO or is_stronger:
+            continue
+        findings = collect_findings(comparison, other)
+        if findings is None or findings.num_lost_replies or findings.obstacle:
+            continue
+        if not any(x.matters for x in findings.evidence):
+            ratios[other] = effect.ratio
+    if ratios:
+        return f"{max(ratios, key=ratios.__getitem__)} instead"
+    return suggest_untried_setting(comparison)
 
 
 def suggest_untried_setting(comparison: Measurements) -> str:
@@ -133,7 +155,8 @@ def _list_lines(
     wrapper = "CompressedGrid" if plain.has_own_loop else "Compressed"
     target = "grid" if plain.has_own_loop else "strategy"
     if not plain.own_settings:
-        yield "Add to the server, with one of these settings:"
+        choice = ", with one of these settings" if len(settings) > 1 else ""
+        yield f"Add to the server{choice}:"
         yield f"  from fl_lowrank.strategies import {wrapper}"
     elif any(settings.values()):
         yield "The app compresses already. To choose a setting, write on the server:"
@@ -141,20 +164,6 @@ def _list_lines(
         for key, value in arguments.items():
             option = "" if value == "default" else f', {key}="{value}"'
             yield f"  {target} = {wrapper}({target}{option})"
-
-
-def _select_costly_arrays(run: RunRecord) -> list[dict[str, Any]]:
-    """Return the costliest arrays of all federations, each with its costliest plan."""
-    plans: dict[tuple[str, ...], dict[str, Any]] = {}
-    for row in run.arrays:
-        key = row["direction"], row["array"], row["mode"], row["explanation"]
-        total = plans.setdefault(key, row | {"bytes": 0, "bytes_dense": 0})
-        total["bytes"] += row["bytes"]
-        total["bytes_dense"] += row["bytes_dense"]
-    arrays: dict[tuple[str, str], dict[str, Any]] = {}
-    for row in sorted(plans.values(), key=lambda row: -row["bytes"]):
-        arrays.setdefault((row["direction"], row["array"]), row)
-    return [row for row in arrays.values() if row["bytes"]][:_NUM_ARRAYS]
 
 
 def _estimate_initial_cost(run: RunRecord) -> InitialCost:
@@ -192,12 +201,33 @@ def _advise_initial_model(name: str, plain: RunRecord, run: RunRecord) -> Iterat
         "can each build or load that model, the following raises the total ratio to "
         f"{outlook}:"
     )
-    is_legacy = run.is_legacy or cost.up > 0
-    is_secure = any(row["reason"] == "secure" for row in run.arrays)
-    for line in list_advised_lines(
-        is_legacy=is_legacy, has_mod=run.has_client_app, is_secure=is_secure
-    ):
+    for line in _list_initial_lines(run, is_legacy=run.is_legacy or cost.up > 0):
         yield f"  {line}"
+
+
+def _list_initial_lines(run: RunRecord, *, is_legacy: bool) -> Iterator[str]:
+    """Yield the code with which the server and the clients build the initial model.
+
+    It calls the app's own code, which alone knows the arrays that are exchanged: a
+    whole ``state_dict``, PEFT's adapters, or the weights of another framework.
+    """
+    kind = "NumPy arrays" if is_legacy else "ArrayRecord"
+    yield f"# create_arrays() builds your model, and returns the {kind} that you send."
+    yield "# Both ends need the same seed, and a sweep over seeds must vary it."
+    yield "from fl_lowrank import build_initial_model"
+    yield "def initial():"
+    yield "    return build_initial_model(create_arrays, seed=0)"
+    yield "# On the server:"
+    if is_legacy:
+        yield "from flwr.common import ndarrays_to_parameters"
+        yield "strategy = FedAvg(initial_parameters=ndarrays_to_parameters(initial()))"
+    else:
+        yield "result = strategy.start(grid, initial(), num_rounds)"
+    yield "# On the clients:"
+    if run.has_client_app or any(row["reason"] == "secure" for row in run.arrays):
+        yield "app = ClientApp(..., mods=[CompressionMod(initial_arrays=initial), ...])"
+    else:
+        yield "client = CompressedClient(client, initial_arrays=initial)"
 
 
 def _has_late_clients(run: RunRecord) -> bool:

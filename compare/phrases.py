@@ -2,15 +2,23 @@
 
 import math
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from .direction import is_training_metric
 from .evidence import Evidence
+
+_MAX_NAMES = 10
 
 
 def format_count(number: int, noun: str) -> str:
     """Return a number with its noun, as in "1 seed" or "3 seeds"."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def join_names(names: Sequence[str]) -> str:
+    """List the first names, and count the others."""
+    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return ", ".join(names[:_MAX_NAMES]) + more
 
 
 def describe_saving(ratio: float) -> str:
@@ -34,19 +42,25 @@ def name_metric(metric: str, metrics: Collection[str]) -> str:
     return name if name.lower() == "accuracy" else f"the {name}"
 
 
+def capitalize(text: str) -> str:
+    """Begin a sentence; unlike ``str.capitalize``, this keeps a metric's capitals."""
+    return text[0].upper() + text[1:]
+
+
 def describe_difference(found: Evidence, metrics: Collection[str]) -> str:
-    """Begin a sentence such as "Accuracy is 0.1 points lower"."""
+    """Return a clause such as "accuracy is 0.1 points lower"."""
+    name, unit = name_metric(found.metric, metrics), found.unit
     if math.isnan(found.difference):
-        change = "not finite"
-    elif abs(found.difference) <= 1e-12 * found.scale:  # the rounding of a mean
-        change = "the same"
-    elif found.points_per_unit or _has_percentage(found):
-        amount = format_amount(found, abs(found.difference))
-        change = f"{amount} {'higher' if found.difference > 0 else 'lower'}"
-    else:
-        change = f"{found.value + found.difference:.3g} instead of {found.value:.3g}"
-    name = name_metric(found.metric, metrics)
-    return f"{name[0].upper()}{name[1:]} is {change}"
+        return f"{name} is not finite"
+    if abs(found.difference) <= 1e-12 * found.scale:  # the rounding of a mean
+        if found.has_improved:
+            return f"{name} is the same"
+        return f"{name} ends at {unit.format_value(found.value)} in both runs"
+    if not unit.suffix and abs(found.difference) >= abs(found.value):
+        new = found.value + found.difference
+        return f"{name} is {new:.3g} instead of {found.value:.3g}"
+    side = "higher" if found.difference > 0 else "lower"
+    return f"{name} is {unit.format_amount(abs(found.difference))} {side}"
 
 
 def describe_certainty(found: Evidence) -> str:
@@ -60,23 +74,4 @@ def describe_certainty(found: Evidence) -> str:
     if found.margin <= 1e-6 * abs(found.difference):  # only rounding
         return " with every seed"
     side = "beyond" if abs(found.difference) > found.margin else "within"
-    return f", {side} the noise (±{format_amount(found, found.margin)})"
-
-
-def format_amount(found: Evidence, amount: float) -> str:
-    """Format a change of a metric: in points, in percent, or else in its own unit."""
-    if found.points_per_unit:
-        return f"{_format_number(amount * found.points_per_unit)} points"
-    if _has_percentage(found):
-        return f"{_format_number(100 * amount / abs(found.value))}%"
-    return f"{amount:.2g}"
-
-
-def _has_percentage(found: Evidence) -> bool:
-    """Return whether the difference is below 100% of plain Flower's value."""
-    return abs(found.difference) < abs(found.value)
-
-
-def _format_number(number: float) -> str:
-    """Format a number with one decimal, or more if it would round to zero."""
-    return f"{number:.1f}" if number >= 0.05 else f"{number:.1g}"
+    return f", {side} the noise (±{found.unit.format_amount(found.margin)})"

@@ -100,8 +100,10 @@ def run_job(
     scratch = tempfile.TemporaryDirectory("", "fl-lowrank-", ignore_cleanup_errors=True)
     with scratch, ExitStack() as stack:
         folder = Path(scratch.name).resolve()
-        copy = workspace.copy_to(folder / "app")
+        root = folder / "app"
+        copy = workspace.copy_to(root)
         stack.callback(workspace.check_neighbors, folder)
+        stack.callback(lambda: workspace.inspect_copy(root, _read_imports(folder)))
         relocation = Relocation(workspace.folder, copy, frozenset(workspace.skipped))
         directory = workspace.locate_start(copy)
         environment = _prepare_folder(folder, job, relocation) | {"PWD": str(directory)}
@@ -126,6 +128,12 @@ def run_here(job: Job, folder: Path) -> RunRecord:
     assert isinstance(job.app, App), "scripts need their own processes"
     relocation = Relocation(job.app.folder, job.app.folder)
     return ServerProcess(job, folder, relocation).run_with_clients(job.app)
+
+
+def _read_imports(folder: Path) -> list[Path]:
+    """Return the modules that the processes of a run have listed when they ended."""
+    lists = (pickle.loads(path.read_bytes()) for path in folder.glob("*.imports"))
+    return [path for paths in lists for path in paths]
 
 
 def _prepare_folder(folder: Path, job: Job, relocation: Relocation) -> dict[str, str]:

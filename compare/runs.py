@@ -1,41 +1,26 @@
-"""`compare_app`: chooses the runs of a comparison, and starts them one by one."""
+"""`Schedule`: chooses the runs of a comparison, and starts them one by one."""
 
-import itertools
-import os
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-
-from flwr.clientapp import ClientApp
-from flwr.serverapp import ServerApp
-from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import SettingError
-from fl_lowrank.parsing.numbers import bits_per_second
-from fl_lowrank.parsing.values import parse_int
-from fl_lowrank.runtime import extras
-from fl_lowrank.strategies import Compressed
-from fl_lowrank.strategies.reporting.formatting import format_size
 
-from .app import App, pack_app, read_app
+from .app import App
 from .comparison import Comparison
-from .configs import read_config, read_node_configs
-from .direction import SIGNS
-from .guard import RUN_VARIABLE
 from .job import Job
 from .missed_paths import find_missed_path
+from .out_folder import OutFolder
 from .pairing import DEFAULTS
+from .phrases import format_count
 from .process import run_job
 from .progress import Progress, show, show_time_left
 from .record import CONTROL, PLAIN, AppError, RunRecord
-from .scripts import Scripts, is_script, read_scripts
-from .text import describe_changes
+from .scripts import Scripts
 from .workspace import Workspace
 
-_LARGE_FOLDER = 10**9
+_REPETITION = f"{PLAIN} again"
 _CONTROL_SETTINGS = {"uplink": "f16()", "downlink": None}
 _FROM_CURRENT_FOLDER = (
     "The app needs {}, which is only in the current folder, so all runs now start in a "
@@ -43,273 +28,125 @@ _FROM_CURRENT_FOLDER = (
 )
 
 
-def compare_app(
-    app: str | os.PathLike[str] | ServerApp | Callable[[], Any],
-    client: ClientApp | Callable[..., Any] | None = None,
-    *,
-    num_clients: int | None = None,
-    num_rounds: int | None = None,
-    run_config: str | Mapping[str, Any] | None = None,
-    node_configs: Sequence[str | Mapping[str, Any]] = (),
-    arguments: Sequence[str] = (),
-    client_commands: Sequence[str] = (),
-    seeds: int = 1,
-    control: bool = True,
-    presets: Sequence[str] = ("default", "compact"),
-    uplinks: Sequence[str] = (),
-    downlinks: Sequence[str] = (),
-    bandwidths: Sequence[str] = (),
-    tolerances: Mapping[str, float] | None = None,
-    directions: Mapping[str, str] | None = None,
-    share: Sequence[str] = (),
-    out: str | os.PathLike[str] | None = None,
-) -> Comparison:
-    """Run an unchanged app with plain Flower and with compression, in paired runs.
+@dataclass
+class Schedule:
+    """Adds runs to a comparison. The first one shows what the app lacks to compress."""
 
-    Each run has new processes, and a temporary copy of the app's folder; for an app
-    that is passed as objects, of the working directory. After Ctrl-C, the finished runs
-    are returned. Print the result to see its table.
+    comparison: Comparison
+    app: App | Scripts
+    workspace: Workspace
+    out: OutFolder | None
+    seeds: int
+    control: bool
 
-    The runs of a folder's app start in that folder. If the first run misses a file that
-    exists in the current folder above it, all runs start there instead.
+    def run_all(self) -> None:
+        """Load the runs that are kept, and run the others."""
+        comparison = self.comparison
+        kept = self._load(1, PLAIN, 0)
+        plain, seconds = self._resume(kept) if kept else self._run_first()
+        comparison.runs[PLAIN] = [plain]
+        comparison.num_clients = plain.num_clients
+        comparison.match_tolerances()  # report an unknown metric now
+        for metric in comparison.directions:
+            comparison.match_metrics(metric, "direction")
+        tried = [DEFAULTS | arguments for arguments in comparison.settings.values()]
+        if plain.own_settings and plain.own_settings not in tried:
+            comparison.settings = {"your settings": {}} | comparison.settings
+        if not comparison.settings:
+            raise SettingError("expected a preset or a spec string to try, found none")
+        steps = list(enumerate(self._list_steps(), 1))[1:]
+        records = [self._load(number, *step) for number, step in steps]
+        missing = sum(record is None for record in records)
+        if kept:
+            count = format_count(1 + len(steps) - missing, "finished run")
+            show(f"Reusing {count}.\n")
+        if missing:
+            show_time_left(missing, seconds)
+        for (number, (name, seed)), record in zip(steps, records, strict=True):
+            if record is None:
+                record = self._run(number, name, self._create_job(name, seed, plain))
+                self._keep(number, name, seed, record)
+            if name == CONTROL:
+                comparison.control_runs.append(record)
+            elif name == _REPETITION:
+                comparison.repetition = record
+            else:
+                comparison.runs.setdefault(name, []).append(record)
 
-    Runs with the same seed are paired: the global generators of Python, NumPy, PyTorch,
-    TensorFlow and MLX are seeded for each message, and so is ``default_rng()``. The
-    server has its own process, and so has each client script; other clients share one.
-    Objects reach these processes through cloudpickle, with the globals that they use.
+    def _list_steps(self) -> list[tuple[str, int]]:
+        """Return the name and seed of each run. More seeds only add to the end."""
+        names = [PLAIN, *self.comparison.settings, *([CONTROL] if self.control else [])]
+        steps = [(name, seed) for seed in range(self.seeds) for name in names]
+        steps.insert(len(names), (_REPETITION, 0))
+        return steps
 
-    A timeout counts only a client's own time, not its wait for the others. A late
-    client is not interrupted, but its reply is dropped. A loop that polls until a
-    deadline of its own gets every reply, in all runs. The copy of the folder omits
-    ``.git`` and virtual environments. If the main script's path is absolute or leads
-    out of the working directory, the scripts run in the main script's folder. On
-    Windows without the right to create symbolic links, a shared folder is copied, and a
-    large ``../data`` is missing.
+    def _run_first(self) -> tuple[RunRecord, float]:
+        """Return the first plain run and its duration; find the folder to start in."""
+        app, current = self.app, Path.cwd()
+        begin = time.monotonic()
+        plain = self._run(1, PLAIN, Job(app, None, 0))
+        missed = isinstance(app, App) and find_missed_path(app, plain, current)
+        if missed:
+            show(_FROM_CURRENT_FOLDER.format(missed))
+            self.workspace.start_in(current)
+            begin = time.monotonic()
+            first, plain = plain, self._run(1, PLAIN, Job(app, None, 0))
+            last_line = first.error.rpartition("\n")[2]
+            if plain.error and last_line not in plain.error:  # either may be the cause
+                plain.error += f"\nIn the app's own folder, the error was: {last_line}"
+        if plain.error:
+            raise AppError(f"the app fails with plain Flower:\n{plain.error}")
+        seconds = time.monotonic() - begin
+        if self.out:
+            self.out.series.start = str(current) if missed else ""
+            self.out.series.plain_seconds = seconds
+        self._keep(1, PLAIN, 0, plain)
+        return plain, seconds
 
-    Parameters
-    ----------
-    app : path, ServerApp or callable
-        The folder of the app's ``pyproject.toml``, a script (``"main.py"`` or
-        ``"-m app.main"``), a ServerApp, or a function without arguments that builds a
-        legacy strategy.
-    client : ClientApp or callable, optional
-        The ClientApp or ``client_fn``, unless ``app`` is a folder or script.
-    num_clients : int, optional
-        By default the size of the app's federation, or else 10.
-    num_rounds : int, optional
-        The number of rounds of a legacy strategy. A ServerApp chooses its own.
-    run_config : mapping or str, optional
-        Overrides the run config; a text is read as by ``flwr run``.
-    node_configs : sequence of mapping or str
-        The node config of each client, or one for all. ``{id}`` counts from 0.
-    arguments : sequence of str
-        The arguments of a script.
-    client_commands : sequence of str
-        For a script that calls ``start_server``: the command of each client, or one
-        for all, such as ``"client.py --id {id}"``.
-    seeds : int
-        The number of runs with each setting. A standard error needs at least two.
-    control : bool
-        Whether to add the noise control, which only rounds the updates to 16 bits.
-    presets, uplinks, downlinks : sequence of str
-        The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
-        each on its own. An app that compresses already also runs as it is, and keeps
-        its remaining settings in the other compressed runs.
-    bandwidths : sequence of str
-        Links for which the saved time is estimated: ``"5Mbit"``, or ``"5Mbit:20Mbit"``
-        for uplink and downlink.
-    tolerances : mapping, optional
-        By how much metrics may get worse; see `Comparison.list_violations`.
-    directions : mapping, optional
-        Whether ``"higher"`` or ``"lower"`` is better, for metrics with unusual names.
-    share : sequence of str
-        Paths in or next to the folder that all runs use in place, such as datasets.
-        With ``["."]``, the folder is not copied.
-    out : path, optional
-        A folder for the table, the JSON, the plots, and the log of each run.
+    def _resume(self, plain: RunRecord) -> tuple[RunRecord, float]:
+        """Return what `_run_first` has returned in an earlier call."""
+        assert self.out is not None
+        series = self.out.series
+        if series.start:
+            self.workspace.start_in(Path(series.start))
+        self.comparison.changed_files = series.changed_files
+        return plain, series.plain_seconds
 
-    Raises
-    ------
-    AppError
-        If the app cannot be loaded, or fails with plain Flower.
-    SettingError, SpecError
-        If an argument is invalid.
-    """
-    if RUN_VARIABLE in os.environ:
-        raise AppError(
-            "the app calls compare_app when it is imported; put that call under "
-            'if __name__ == "__main__"'
-        )
-    if num_clients is not None:
-        num_clients = parse_int("compare", "clients", num_clients, least=1)
-    loaded: App | Scripts
-    if isinstance(app, str | os.PathLike) and is_script(os.fspath(app)):
-        if run_config or node_configs or num_rounds or client:
-            raise SettingError(
-                "expected only arguments and client commands for a script, found a "
-                "config, num_rounds or a client; pass the script's arguments after --"
-            )
-        commands = _to_list(client_commands)
-        loaded = read_scripts(
-            os.fspath(app), _to_list(arguments), commands, num_clients
-        )
-    elif arguments or client_commands:
-        raise SettingError(
-            "expected --client and arguments after -- only with a script such as "
-            "server.py, found another kind of app; use --run-config and --clients"
-        )
-    else:
-        loaded = _load_app(app, client, num_rounds, read_config(run_config or {}))
-        loaded = _configure_clients(loaded, num_clients, node_configs)
-    seeds = parse_int("compare", "seeds", seeds, least=1)
-    settings = {
-        **{name: {"preset": name} for name in _to_list(presets)},
-        **{spec: {"uplink": spec} for spec in _to_list(uplinks)},
-        **{f"downlink {spec}": {"downlink": spec} for spec in _to_list(downlinks)},
-    }
-    for setting in settings.values():  # report mistakes before the first run
-        Compressed(FedAvg(), **dict[str, Any](setting))
-    links = {text: _parse_link(text) for text in _to_list(bandwidths)}
-    # The first run tells the number of clients, since a script chooses its own.
-    comparison = Comparison(0, settings, links, dict(tolerances or {}))
-    comparison.directions = _check_directions(directions or {})
-    comparison.app_name = loaded.folder.name
-    logs = None
-    if out is not None:
-        extras.load("matplotlib", "plots", "--out")
-        logs = Path(out, "logs").resolve()
-        logs.mkdir(parents=True, exist_ok=True)
-    workspace = Workspace(loaded.folder, _to_list(share))
-    if workspace.size > _LARGE_FOLDER:
-        size = format_size(workspace.size)
-        show(f"Each run copies {size}; pass large inputs to --share to save time.\n")
-    try:
-        _run_all(comparison, loaded, seeds, workspace, logs, control=control)
-    except KeyboardInterrupt:
-        show("interrupted\n")
-        if not comparison.runs:
-            raise
-        comparison.is_interrupted = True
-    finally:
-        if comparison.changed_files and len(comparison.runs) < 2:  # perhaps no report
-            show(f"{describe_changes(comparison.changed_files)}\n")
-    if out is not None:
-        comparison.save(out)
-    return comparison
+    def _create_job(self, name: str, seed: int, plain: RunRecord) -> Job:
+        if name in (PLAIN, _REPETITION):
+            return Job(self.app, None, seed)
+        given = _CONTROL_SETTINGS if name == CONTROL else self.comparison.settings[name]
+        settings = {**(given and DEFAULTS), **given, "seed": seed}
+        wraps_loop = plain.has_own_loop and not plain.own_settings
+        failures = plain.caught_exception, plain.late_error
+        return Job(self.app, settings, seed, not plain.has_mod, wraps_loop, *failures)
 
-
-def _load_app(
-    app: object, client: object, num_rounds: int | None, run_config: dict[str, Any]
-) -> App:
-    if num_rounds is not None and isinstance(app, str | os.PathLike | ServerApp):
-        raise SettingError(
-            "expected num_rounds only with a legacy strategy, found an app that "
-            "chooses its own rounds; set them in run_config"
-        )
-    if isinstance(app, str | os.PathLike):
-        return read_app(Path(app).expanduser().resolve(), run_config)
-    return pack_app(app, client, num_rounds, run_config)
-
-
-def _configure_clients(
-    app: App, num_clients: int | None, configs: Sequence[str | Mapping[str, Any]]
-) -> App:
-    configs = [configs] if isinstance(configs, str | Mapping) else configs
-    count = num_clients or (len(configs) if len(configs) > 1 else app.num_clients)
-    tables = read_node_configs(configs, count) if configs else None
-    return replace(app, num_clients=count, node_configs=tables)
-
-
-def _run_all(
-    comparison: Comparison,
-    app: App | Scripts,
-    seeds: int,
-    workspace: Workspace,
-    logs: Path | None,
-    *,
-    control: bool,
-) -> None:
-    """Add runs to a comparison. The first one shows what the app lacks to compress."""
-    numbers = itertools.count(1)
-
-    def count_runs() -> int:
-        return seeds * (len(comparison.settings) + (2 if control else 1)) + 1
-
-    def run(name: str, job: Job) -> RunRecord:
-        number = next(numbers)
-        title = f"Run {number} of {count_runs()}, {name}, seed {job.seed}: "
-        stem = re.sub(r"\W+", "-", f"{number} {name:.40} seed {job.seed}")
-        log = logs and logs / f"{stem}.log"
+    def _run(self, number: int, name: str, job: Job) -> RunRecord:
+        title = f"Run {number} of {len(self._list_steps())}, {name}, seed {job.seed}: "
+        stem = _name_run(number, name, job.seed)
+        log = self.out.logs / f"{stem}.log" if self.out else None
         try:
             with Progress(title) as progress:
-                record = run_job(job, workspace, progress, log)
+                record = run_job(job, self.workspace, progress, log)
         finally:
-            changed = {*comparison.changed_files, *workspace.list_changes(logs)}
-            comparison.changed_files = sorted(changed)
+            found = self.workspace.list_changes(
+                self.out.own_folders if self.out else ()
+            )
+            changed = sorted({*self.comparison.changed_files, *found})
+            self.comparison.changed_files = changed
+            if self.out:  # also after Ctrl-C, since the app may have written files
+                self.out.record_files(self.workspace, changed)
         progress.finish(has_failed=bool(record.error))
         return record
 
-    def run_compressed(name: str, arguments: Mapping[str, Any], seed: int) -> RunRecord:
-        settings = {**(arguments and DEFAULTS), **arguments, "seed": seed}
-        wraps_loop = plain.has_own_loop and not plain.own_settings
-        adds_mod = not plain.has_mod
-        failures = plain.caught_exception, plain.late_error
-        return run(name, Job(app, settings, seed, adds_mod, wraps_loop, *failures))
+    def _load(self, number: int, name: str, seed: int) -> RunRecord | None:
+        return self.out.load_run(_name_run(number, name, seed)) if self.out else None
 
-    begin = time.monotonic()
-    plain = run(PLAIN, Job(app, None, 0))
-    if isinstance(app, App) and (missed := find_missed_path(app, plain, Path.cwd())):
-        show(_FROM_CURRENT_FOLDER.format(missed))
-        workspace.start_in(Path.cwd())
-        numbers = itertools.count(1)
-        begin = time.monotonic()
-        first, plain = plain, run(PLAIN, Job(app, None, 0))
-        last_line = first.error.rpartition("\n")[2]
-        if plain.error and last_line not in plain.error:  # either may be the cause
-            plain.error += f"\nIn the app's own folder, the error was: {last_line}"
-    if plain.error:
-        raise AppError(f"the app fails with plain Flower:\n{plain.error}")
-    comparison.runs[PLAIN] = [plain]
-    comparison.num_clients = plain.num_clients
-    comparison.match_tolerances()  # report an unknown metric now
-    for metric in comparison.directions:
-        comparison.match_metrics(metric, "direction")
-    tried = [DEFAULTS | arguments for arguments in comparison.settings.values()]
-    if plain.own_settings and plain.own_settings not in tried:
-        comparison.settings = {"your settings": {}} | comparison.settings
-    if not comparison.settings:
-        raise SettingError("expected a preset or a spec string to try, found none")
-    show_time_left(count_runs() - 1, time.monotonic() - begin)
-    for seed in range(seeds):
-        if seed:
-            comparison.runs[PLAIN].append(run(PLAIN, Job(app, None, seed)))
-        for name, arguments in comparison.settings.items():
-            record = run_compressed(name, arguments, seed)
-            comparison.runs.setdefault(name, []).append(record)
-        if control:
-            record = run_compressed(CONTROL, _CONTROL_SETTINGS, seed)
-            comparison.control_runs.append(record)
-        if not seed:
-            comparison.repetition = run(f"{PLAIN} again", Job(app, None, 0))
+    def _keep(self, number: int, name: str, seed: int, record: RunRecord) -> None:
+        if self.out:
+            self.out.keep_run(_name_run(number, name, seed), record)
 
 
-def _to_list(texts: Iterable[str]) -> list[str]:
-    return [texts] if isinstance(texts, str) else list(map(str, texts))
-
-
-def _check_directions(directions: Mapping[str, str]) -> dict[str, str]:
-    for metric, direction in directions.items():
-        if direction not in SIGNS:
-            raise SettingError(
-                f'expected "higher" or "lower" as the direction of {metric!r}, found '
-                f"{direction!r}; name the one that is better"
-            )
-    return dict(directions)
-
-
-def _parse_link(text: str) -> tuple[float, float]:
-    up, _, down = text.partition(":")
-    try:
-        return bits_per_second(up), bits_per_second(down or up)
-    except ValueError as error:
-        raise SettingError(f"expected a link speed, found {text!r}; {error}") from None
+def _name_run(number: int, name: str, seed: int) -> str:
+    """Return the stem of a run's files."""
+    return re.sub(r"\W+", "-", f"{number} {name:.40} seed {seed}")

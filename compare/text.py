@@ -6,17 +6,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from fl_lowrank.strategies.reporting.formatting import format_size
 
 from .direction import find_direction
-from .effect import Difference, Effect, count_last_rounds, is_before_training
+from .effect import Effect, compute_mean, count_last_rounds, is_before_training
+from .evidence import compute_margin, weigh_metric
+from .findings import collect_findings
 from .layout import format_table, wrap_text
 from .measurements import Measurements
 from .next_steps import list_next_steps
-from .phrases import describe_saving, format_count
+from .phrases import describe_saving, format_count, join_names
 from .record import CONTROL, PLAIN
-from .verdict import judge_setting, list_cited_metrics, list_violations
+from .units import choose_unit
+from .verdict import judge_setting, list_violations
 
 _MAX_METRICS = 10
 _MAX_WARNINGS = 3
-_MAX_NAMES = 10
 
 
 def format_report(comparison: Measurements) -> str:
@@ -62,9 +64,10 @@ def _select_rows(comparison: Measurements, effects: Mapping[str, Effect]) -> lis
 
     required = set(comparison.match_tolerances())
     for setting in comparison.runs.keys() - {PLAIN}:
-        required.update(list_cited_metrics(comparison, setting))
-    constant = comparison.list_constant_metrics()
-    names = [name for name in metrics if name not in constant]
+        if findings := collect_findings(comparison, setting):
+            required.update(findings.list_cited_metrics())
+    omitted = {*comparison.list_constant_metrics(), *comparison.list_timers()}
+    names = [name for name in metrics if name not in omitted]
     names.sort(key=lambda x: not find_direction(x, comparison.directions))
     moved = sorted(names, key=measure_change, reverse=True)[:_MAX_METRICS]
     return [name for name in names if name in required or name in moved]
@@ -79,7 +82,6 @@ def _list_rows(
     columns = dict(effects)
     if control := comparison.control:
         columns[CONTROL] = control
-    _, *compared = columns.values()
 
     def format_row(name: str, first: str, cell: Callable[[Effect], str]) -> list[str]:
         return [name, first, *map(cell, others)]
@@ -97,14 +99,12 @@ def _list_rows(
     shown = _select_rows(comparison, effects)
     of_clients = [name for name in shown if name in plain.worst_client]
     for name in shown:
-        value = plain.metrics[name]
-        gaps = (_format_difference(x.differences.get(name), value) for x in compared)
-        yield [_escape(name), f"{value:{_choose_format(value)}}", *gaps]
+        yield from _list_metric_rows(comparison, columns, name)
         if name in of_clients[:1]:
-            gaps = (
-                _format_difference(x.worst_client.get(name), value) for x in compared
+            cells = (
+                _format_worst(comparison, x, name) for x in [*columns.values()][1:]
             )
-            yield ["  worst client", "", *gaps]
+            yield ["  worst client", "", *cells]
     yield format_traffic("uplink", lambda x: (x.bytes_up, x.ratio_up))
     yield format_traffic("downlink", lambda x: (x.bytes_down, x.ratio_down))
     yield format_traffic("total", lambda x: (x.bytes_up + x.bytes_down, x.ratio))
@@ -125,6 +125,36 @@ def _list_rows(
         yield [f"time saved at {link}", "", *saved]
 
 
+def _list_metric_rows(
+    comparison: Measurements, columns: Mapping[str, Effect], metric: str
+) -> Iterator[list[str]]:
+    """Yield a metric's differences, and plain Flower's value at the start of a run."""
+    unit = choose_unit(comparison, metric)
+    cells = [_escape(metric), unit.format_value(columns[PLAIN].metrics[metric])]
+    for name, effect in [*columns.items()][1:]:
+        difference = effect.differences.get(metric)
+        if difference is None or math.isnan(difference.mean):
+            cells.append("-")
+        else:  # with the interval of the verdict
+            found = weigh_metric(comparison, comparison.list_pairs(name), metric)
+            cells.append(unit.format_difference(difference.mean, found.margin))
+    yield cells
+    curves = [run.curves.get(metric, {}) for run, _ in comparison.list_pairs(PLAIN)]
+    if (first := min(curves[0])) <= 1 and len(curves[0]) > 1:
+        value = compute_mean(curve[first] for curve in curves if first in curve)
+        yield ["  round 1" if first else "  before training", unit.format_value(value)]
+
+
+def _format_worst(comparison: Measurements, effect: Effect, metric: str) -> str:
+    difference = effect.worst_client.get(metric)
+    if difference is None or math.isnan(difference.mean):
+        return "-"
+    margin, count = None, effect.num_seeds
+    if difference.standard_error is not None:
+        margin = compute_margin(difference.standard_error * math.sqrt(count), count)
+    return choose_unit(comparison, metric).format_difference(difference.mean, margin)
+
+
 def list_alerts(comparison: Measurements) -> Iterator[str]:
     """Yield what puts the whole table in doubt."""
     runs = comparison.runs[PLAIN]
@@ -141,7 +171,7 @@ def list_alerts(comparison: Measurements) -> Iterator[str]:
 def describe_changes(files: list[str]) -> str:
     """Name the files that have changed in or next to the app's original folder."""
     return (
-        f"Your original files changed during the runs: {_join_names(files)}. "
+        f"Your original files changed during the runs: {join_names(files)}. "
         "If the app writes there, one run can affect the next; use relative paths "
         "within its folder."
     )
@@ -159,24 +189,27 @@ def list_notes(comparison: Measurements) -> Iterator[str]:
             "metrics. --out keeps the log of each run, with what the app prints."
         )
     elif effects[PLAIN].num_seeds == 1:
-        yield (
-            "With one seed, the noise is unknown; --seeds 3 adds standard errors, "
-            "unless the app fixes its seeds."
-        )
+        yield "With one seed, the noise is unknown."
     elif comparison.has_fixed_seed:
         yield (
             "Every seed gave the same plain run: the app fixes its own seeds, or uses "
-            "no random numbers. The runs count as one seed, without a standard error."
+            "no random numbers. The runs count as one seed, without an interval."
         )
     else:
-        yield "± is the standard error over the seeds."
+        yield "± is the noise: the 95% confidence interval over the seeds."
+    for metric, limit in comparison.match_tolerances().items():
+        if (unit := choose_unit(comparison, metric)).suffix:
+            amount = unit.format_amount(limit)
+            yield f"The tolerance of {limit:g} for {metric} is {amount}."
     if error := next((run.error for run in comparison.control_runs if run.error), None):
         yield f"The {CONTROL} failed: {error.splitlines()[-1]:.500}"
     elif comparison.control_runs and metrics:
         yield f"The {CONTROL} only rounds the updates to 16 bits."
     yield from _describe_rounds(comparison, _select_rows(comparison, effects))
     if constant := comparison.list_constant_metrics():
-        yield f"Left out as constant: {_join_names(constant)}."
+        yield f"Left out as constant: {join_names(constant)}."
+    if timers := [x for x in comparison.list_timers() if x not in constant]:
+        yield f"Left out as timers or machine load: {join_names(timers)}."
     if len(metrics) > _MAX_METRICS:
         yield f"--json and --out have all {len(metrics)} metrics."
     yield _describe_repetition(comparison)
@@ -218,7 +251,7 @@ def _describe_rounds(comparison: Measurements, metrics: list[str]) -> Iterator[s
         if run.caught_exception
     }
     if stops:
-        yield f"Ended by an exception that the script caught: {_join_names([*stops])}."
+        yield f"Ended by an exception that the script caught: {join_names([*stops])}."
     if plain.late_error:
         yield (
             f"The app crashed after round {plain.num_rounds}, also with plain Flower; "
@@ -258,8 +291,13 @@ def _describe_repetition(comparison: Measurements) -> str:
         return "It was not checked whether the app is repeatable."
     if error := comparison.repetition.error:
         return f"The app is not repeatable: a second plain run failed. {error}"
-    gaps = comparison.subtract_repetition()
-    changes = ", ".join([f"{name} by {gap:.2g}" for name, gap in gaps.items()][:4])
+    timers = comparison.list_timers()
+    gaps = [
+        f"{name} by {choose_unit(comparison, name).format_amount(gap)}"
+        for name, gap in comparison.subtract_repetition().items()
+        if name not in timers
+    ]
+    changes = ", ".join(gaps[:4])
     if comparison.changed_files and not comparison.is_repeatable:
         return (
             f"Two plain runs with the same seed differ in {changes or 'their messages'}"
@@ -276,24 +314,6 @@ def _describe_repetition(comparison: Measurements) -> str:
     return "The runs are paired: plain Flower gave the same result twice."
 
 
-def _choose_format(value: float) -> str:
-    """Return the format that shows about four digits of a value."""
-    if not value or not math.isfinite(value):
-        return ".4f"
-    exponent = math.floor(math.log10(abs(value)))
-    return f".{max(3 - exponent, 0)}f" if -4 <= exponent < 7 else ".2e"
-
-
-def _format_difference(difference: Difference | None, plain: float) -> str:
-    if difference is None or math.isnan(difference.mean):
-        return "-"
-    form = _choose_format(max(abs(plain), abs(difference.mean)))
-    error = difference.standard_error
-    return f"{difference.mean:+z{form}}" + (
-        "" if error is None else f" ± {error:{form}}"
-    )
-
-
 def _format_speed(bits_per_second: float) -> str:
     rounded = float(f"{bits_per_second / 1e6:.2g}")
     return f"{rounded:,g} Mbit/s" if rounded else "never"
@@ -305,8 +325,3 @@ def _fill(notes: Iterable[str]) -> str:
 
 def _escape(text: str) -> str:
     return "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
-
-
-def _join_names(names: list[str]) -> str:
-    more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(names[:_MAX_NAMES]) + more

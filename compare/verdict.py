@@ -3,29 +3,32 @@
 import math
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
-from .direction import find_direction, is_score, is_training_metric
-from .effect import count_lost_replies, explain_missing_value, is_before_training
+from .direction import is_score
+from .effect import count_lost_replies, explain_missing_value, read_last_values
 from .evidence import Evidence, weigh_metric
+from .findings import MAX_SEEDS, Findings, collect_findings
 from .measurements import Measurements
-from .next_steps import USEFUL_RATIO, suggest_untried_setting
+from .next_steps import suggest_alternative
 from .phrases import (
+    capitalize,
     describe_certainty,
     describe_difference,
     describe_saving,
-    format_amount,
     name_metric,
 )
 from .record import PLAIN
+from .units import choose_unit
 
 type _Kind = Literal["worse", "no visible loss", "undecided", "failed"]
 
-_ONE_RUN = "This is one run; more seeds (--seeds 3) measure the noise."
+#: With two seeds, the confidence interval is three times as wide as with three.
+_FIRST_SEEDS = 3
 _NO_PROGRESS = (
-    "Plain Flower itself improves no metric beyond the noise; train and evaluate for "
-    "more rounds."
+    "Plain Flower itself improves no metric beyond the noise, so the quality cannot be "
+    "judged; train and evaluate for more rounds."
 )
 _FIXED_SEED = (
     "This counts as one run; to measure the noise, remove the app's fixed seeds, such "
@@ -61,81 +64,54 @@ class Verdict:
         app's own ``raise`` causes it.
 
     ``sentence`` describes the main metric: one with a tolerance, or else a score such
-    as accuracy, or else a loss. Scores differ by percentage points, and other metrics
-    by a percentage of plain Flower's value.
+    as accuracy, or else a loss. As in the table, scores differ by percentage points,
+    and other metrics by a percentage of plain Flower's value, unless that is almost 0.
+    If the noise leaves the question open, the sentence estimates how many seeds would
+    decide it, assuming that the mean differences and their spreads stay the same.
     """
 
     kind: _Kind
     sentence: str
 
 
-@dataclass(frozen=True)
-class _Findings:
-    """What the runs of a setting show, with the evidence of the main metric first.
-
-    ``obstacle`` says why the setting cannot be cleared, whatever its metrics are.
-    ``missing`` has the metrics that the setting's runs do not report as plain Flower's.
-    """
-
-    evidence: list[Evidence]
-    losses: list[Evidence]
-    num_lost_replies: int
-    obstacle: str
-    missing: list[str]
-
-    @property
-    def metrics(self) -> list[str]:
-        return [x.metric for x in self.evidence]
-
-
 def judge_setting(results: Measurements, name: str) -> Verdict:
     """Return what a setting saves, what it costs, and how certain that is."""
-    findings = _collect_findings(results, name)
+    findings = collect_findings(results, name)
     if findings is None:
         return Verdict("failed", f"{name} failed, so its effect is unknown.")
     effect = results.effects[name]
-    parts = [f"{name}: {describe_saving(effect.ratio)}.", *_describe_costs(findings)]
-    kind: _Kind = "undecided"
-    if findings.num_lost_replies or findings.losses:
-        kind = "worse"
-    if findings.num_lost_replies or any(x.matters for x in findings.losses):
-        alternative = _suggest_alternative(results, name)
-        parts.append(f"That is worse than plain Flower; try {alternative}.")
+    saving = describe_saving(effect.ratio)
+    has_noise = effect.num_seeds > 1 and not results.has_fixed_seed
+    kind: _Kind = "worse" if findings.clearly_loses or findings.losses else "undecided"
+    parts = _describe_effect(name, findings, saving)
+    one_run = "This is one run."
+    if findings.clearly_loses:
+        parts[-1] = f"{parts[-1][:-1]}; try {suggest_alternative(results, name)}."
     elif findings.obstacle:
         parts.append(f"The quality cannot be judged: {findings.obstacle}.")
-    elif unknown := _list_undirected_losses(findings):
+    elif unknown := findings.list_undirected_losses():
         parts.append(_ask_for_direction(unknown[0]))
     elif not any(x.measures_quality for x in findings.evidence):
         parts.append("The quality cannot be judged: no metric has a known direction.")
         parts.append("Report a loss or an accuracy, or pass --direction METRIC=higher.")
-    elif not findings.losses and effect.num_seeds > 1 and not results.has_fixed_seed:
-        kind, conclusion = _bound_loss(findings)
-        parts.append(conclusion)
-    elif not any(map(_has_improved, findings.evidence)):
-        parts.append(_NO_PROGRESS)
-    if findings.evidence and results.has_fixed_seed:
-        parts.append(_FIXED_SEED)
-    elif findings.evidence and effect.num_seeds == 1:
-        parts.append("This is one run." if kind == "worse" else _ONE_RUN)
+    elif not any(x.has_improved for x in findings.evidence):
+        parts.insert(1, _NO_PROGRESS)
+    else:
+        parts += _describe_stalled_metric(results, findings)
+        if not has_noise:
+            one_run = (
+                f"This is one run; about {_FIRST_SEEDS} seeds would measure the noise: "
+                + _write_command(results, _FIRST_SEEDS)
+            )
+        elif not findings.is_decided:
+            parts += _describe_doubt(findings)
+            parts.append(_ask_for_seeds(results, findings, effect.num_seeds))
+        elif not findings.losses:
+            kind = "no visible loss"
+            parts.append("No loss is visible.")
+    if findings.evidence and not has_noise:
+        parts.append(_FIXED_SEED if results.has_fixed_seed else one_run)
     return Verdict(kind, " ".join(parts))
-
-
-def list_cited_metrics(results: Measurements, name: str) -> list[str]:
-    """Return the metrics that a setting's verdict rests on, which the table must show.
-
-    The verdict weighs all metrics, since one that has moved little may still be harmed.
-    """
-    findings = _collect_findings(results, name)
-    if findings is None:
-        return []
-    cited = [
-        *findings.evidence[:1],
-        *_select_deciding_metrics(findings),
-        *_list_undirected_losses(findings)[:1],
-        *_list_uncertain_metrics(findings)[:1],
-        *[x for x in findings.evidence if x.shows_training][:1],
-    ]
-    return findings.missing[:1] + [x.metric for x in cited]
 
 
 def list_violations(results: Measurements) -> Iterator[str]:
@@ -152,130 +128,51 @@ def list_violations(results: Measurements) -> Iterator[str]:
             yield f"{name} {_describe_lost_replies(lost)}, so it passes no tolerance."
         for metric, limit in limits.items():
             if reason := explain_missing_value(pairs, metric):
-                yield f"{name}: {reason}, so it cannot pass the tolerance of {limit:g}."
+                yield f"{name}: {reason}, so it cannot pass its tolerance."
             elif (found := weigh_metric(results, pairs, metric)).harm > limit:
-                yield (
-                    f"{name}: {metric} differs by {found.difference:+.3g}, which "
-                    f"exceeds the tolerance of {limit:g}. {_describe_noise(found)}"
-                )
+                yield f"{name}: {_describe_violation(found, limit)}"
 
 
-def _collect_findings(results: Measurements, name: str) -> _Findings | None:
-    """Weigh each metric of a setting; return None if one of its runs has failed."""
-    pairs = results.list_pairs(name)
-    if not pairs or any(run.error for run in results.runs[name]):
-        return None
-    metrics = _select_metrics(results)
-    missing = {x: why for x in metrics if (why := explain_missing_value(pairs, x))}
-    evidence = [weigh_metric(results, pairs, x) for x in metrics if x not in missing]
-    evidence.sort(key=_rank_metric)
-    losses = [x for x in evidence if x.has_measurable_loss]
-    obstacle = ""
-    if results.changed_files and results.is_repeatable is False:
-        obstacle = "the runs have not started from the same files"
-        losses = []
-    elif missing:
-        obstacle = next(iter(missing.values()))
-    elif not evidence:
-        obstacle = "the app reports no finite metric that training changes"
-    elif pairs[0][0].num_federations > 1:
-        obstacle = "only the script's last federation is compared"
-    return _Findings(evidence, losses, count_lost_replies(pairs), obstacle, [*missing])
+def _describe_effect(name: str, findings: Findings, saving: str) -> list[str]:
+    """Describe the saving, the main metric and the others that decide; a loss first."""
+    shown = findings.evidence[:1] + findings.select_deciding()
+    lost = _describe_lost_replies(findings.num_lost_replies)
+    first = next((x for x in shown if x.matters and x in findings.losses), None)
+    if not findings.clearly_loses:
+        first = next(iter(findings.list_large_losses()), None)
+    rating = "worse" if findings.clearly_loses else "possibly worse"
+    if first is not None:
+        cause = describe_difference(first, findings.metrics) + describe_certainty(first)
+        parts = [f"{name}: {rating} than plain Flower, since {cause}."]
+    elif findings.num_lost_replies:
+        parts = [f"{name}: {rating} than plain Flower, since it {lost}."]
+    else:
+        parts = [f"{name}: {saving}."]
+    for found in {x.metric: x for x in shown if x is not first}.values():
+        noise = describe_certainty(found) if found is shown[0] else ""
+        difference = describe_difference(found, findings.metrics)
+        parts.append(f"{capitalize(difference)}{noise}.")
+    if first is not None and findings.num_lost_replies:
+        parts.append(f"The setting {lost}.")
+    if not findings.is_advisable:
+        parts.append(f"The setting has {saving}.")
+    return parts
 
 
-def _select_metrics(results: Measurements) -> list[str]:
-    """Return the metrics that can show the effect of compression."""
+def _describe_stalled_metric(results: Measurements, findings: Findings) -> list[str]:
+    """Say if a score, or else the main metric, does not improve although others do."""
     plain = results.runs[PLAIN][0]
-    limited = results.match_tolerances()
-    # What differs although the models are the same, such as a duration, is no quality.
-    unstable = results.subtract_repetition() if results.is_repeatable else {}
-    unrelated = [x for x in unstable if not find_direction(x, results.directions)]
-    unrelated += results.list_constant_metrics()
-    return [
-        metric
-        for metric, value in results.effects[PLAIN].metrics.items()
-        if math.isfinite(value)
-        and not is_before_training(plain, metric)
-        and (metric in limited or metric not in unrelated)
-    ]
-
-
-def _rank_metric(found: Evidence) -> tuple[bool, ...]:
-    """Return a key that sorts the main evaluation metric first."""
-    return (
-        not found.measures_quality,
-        found.metric.startswith("train "),
-        is_training_metric(found.metric),
-        found.tolerance is None,
-        not is_score(found.metric),
-    )
-
-
-def _describe_costs(findings: _Findings) -> Iterator[str]:
-    """Describe the main metric, the other metrics that decide, and lost replies."""
-    if findings.evidence:
-        main = findings.evidence[0]
-        difference = describe_difference(main, findings.metrics)
-        yield f"{difference}{describe_certainty(main)}."
-    for found in _select_deciding_metrics(findings):
-        if found is not findings.evidence[0]:
-            yield f"{describe_difference(found, findings.metrics)}."
-    if findings.num_lost_replies:
-        yield f"The setting {_describe_lost_replies(findings.num_lost_replies)}."
-
-
-def _select_deciding_metrics(findings: _Findings) -> list[Evidence]:
-    """Return the largest loss that matters, or else the largest of each other sort.
-
-    The largest change in a metric of unknown direction is named in any case.
-    """
-    ranked = sorted(findings.evidence, key=_rank_harm)
-    losses = [x for x in ranked if x in findings.losses]
-    unknown = [
-        x
-        for x in ranked
-        if not x.direction and (x in losses or (x.is_large and x.margin is None))
-    ]
-    deciding = [x for x in losses if x.matters][:1]
-    if not deciding:
-        unconfirmed = [x for x in ranked if x.matters and x.margin is None]
-        deciding = unconfirmed[:1] + [x for x in losses if x.direction][:1]
-    return list({x.metric: x for x in deciding + unknown[:1]}.values())
-
-
-def _list_undirected_losses(findings: _Findings) -> list[Evidence]:
-    """Return the measurable changes that may be gains, the largest first."""
-    return sorted((x for x in findings.losses if not x.direction), key=_rank_harm)
-
-
-def _list_uncertain_metrics(findings: _Findings) -> list[Evidence]:
-    """Return the metrics whose noise is unknown, or could hide too large a loss."""
-    return [
-        x
-        for x in findings.evidence
-        if x.margin is None or x.possible_loss > x.acceptable_loss
-    ]
-
-
-def _rank_harm(found: Evidence) -> tuple[bool, float]:
-    """Return a key that sorts the largest relative loss on held-out data first."""
-    return is_training_metric(found.metric), -found.harm / found.scale
-
-
-def _suggest_alternative(results: Measurements, name: str) -> str:
-    """Name the compared setting that saves most without harm, or else a new one."""
-    ratios = {}
-    for other, effect in results.effects.items():
-        if other == name or effect.ratio <= USEFUL_RATIO:
-            continue
-        findings = _collect_findings(results, other)
-        if findings is None or findings.num_lost_replies or findings.obstacle:
-            continue
-        if not any(x.matters for x in findings.evidence):
-            ratios[other] = effect.ratio
-    if ratios:
-        return f"{max(ratios, key=ratios.__getitem__)} instead"
-    return suggest_untried_setting(results)
+    main = findings.evidence[0]
+    if not is_score(main.metric):
+        for metric in filter(is_score, results.list_constant_metrics()):
+            name = capitalize(name_metric(metric, plain.curves))
+            value = read_last_values(plain)[metric]
+            text = choose_unit(results, metric).format_value(value)
+            return [f"{name} stays at {text} in all rounds."]
+    if main.has_improved or len(plain.curves[main.metric]) < 2:
+        return []
+    name = name_metric(main.metric, findings.metrics)
+    return [f"Plain Flower itself does not improve {name} beyond the noise."]
 
 
 def _ask_for_direction(found: Evidence) -> str:
@@ -284,37 +181,59 @@ def _ask_for_direction(found: Evidence) -> str:
     return f"If {side} is better, pass --direction {option}."
 
 
-def _has_improved(found: Evidence) -> bool:
-    """Return whether plain Flower improves a metric, whatever the setting does."""
-    return replace(found, harm=0.0, margin=0.0).shows_training
+def _describe_doubt(findings: Findings) -> Iterator[str]:
+    """Say what the noise could hide, and whether another metric has no such doubt."""
+    if not (uncertain := findings.list_uncertain()):
+        yield "Plain Flower's own progress is too small to stand out from the noise."
+        return
+    found = uncertain[0]
+    name = name_metric(found.metric, findings.metrics)
+    if found.margin is None:
+        yield f"Only one seed reports {name}."
+    else:
+        amount = found.unit.format_amount(found.possible_loss)
+        yield f"The noise could hide up to {amount} in {name}."
+    for settled in findings.list_settled()[:1]:
+        name = name_metric(settled.metric, findings.metrics)
+        amount = settled.unit.format_amount(settled.possible_loss)
+        bound = f"at most {amount} worse" if settled.possible_loss else "no worse"
+        yield f"Judged by {name} alone, the question is already settled: it is {bound}."
 
 
-def _bound_loss(findings: _Findings) -> tuple[_Kind, str]:
-    """Judge a setting without a measurable loss, by the loss that could hide."""
-    if uncertain := _list_uncertain_metrics(findings):
-        found = uncertain[0]
-        name = name_metric(found.metric, findings.metrics)
-        if found.margin is None:
-            return "undecided", f"Only one seed reports {name}; use more seeds."
-        amount = format_amount(found, found.possible_loss)
-        text = f"The noise could hide up to {amount} in {name}; use more seeds."
-        return "undecided", text
-    if not any(x.shows_training for x in findings.evidence):
-        return "undecided", (
-            "Plain Flower itself improves no metric beyond the noise; train and "
-            "evaluate for more rounds, or use more seeds."
+def _ask_for_seeds(results: Measurements, findings: Findings, num_seeds: int) -> str:
+    if any(x.margin is None for x in findings.evidence):
+        count = _FIRST_SEEDS * num_seeds  # since one in `num_seeds` reports the metric
+    elif (estimate := findings.estimate_seeds(num_seeds)) is not None:
+        count = estimate
+    else:
+        return (
+            f"Even {MAX_SEEDS} seeds would not decide it; evaluate on more data, or "
+            "allow a larger --tolerance."
         )
-    return "no visible loss", "No loss is visible."
+    return f"About {count} seeds would decide it: {_write_command(results, count)}"
+
+
+def _write_command(results: Measurements, num_seeds: int) -> str:
+    return str(num_seeds).join(results.command)
+
+
+def _describe_violation(found: Evidence, limit: float) -> str:
+    unit = found.unit
+    excess = f"exceeds the tolerance of {unit.format_amount(limit)}."
+    if math.isnan(found.difference):
+        return f"{found.metric} is not finite, which {excess}"
+    difference = unit.format_difference(found.difference)
+    return f"{found.metric} differs by {difference}, which {excess} " + _describe_noise(
+        found
+    )
 
 
 def _describe_noise(found: Evidence) -> str:
-    if math.isnan(found.difference):
-        return "A value is not finite."
     if found.exceeds_noise:
         return "That is more than noise explains."
     if found.margin is None:
         return "Without several different seeds, noise may explain that."
-    return f"The noise of ±{found.margin:.2g} can explain that; use more seeds."
+    return f"The noise of ±{found.unit.format_amount(found.margin)} can explain that."
 
 
 def _describe_lost_replies(count: int) -> str:

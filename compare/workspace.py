@@ -9,7 +9,7 @@ or node config, a script's arguments, or the objects passed to ``compare_app``.
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePath
@@ -69,6 +69,12 @@ class Workspace:
     """Lists a folder once, and copies it for each run.
 
     ``shared`` names paths in or next to the folder that are linked instead of copied.
+
+    Attributes
+    ----------
+    written, imported : set
+        The original paths of the files that the runs have written, and of the modules
+        that they have imported.
     """
 
     def __init__(self, folder: Path, shared: Iterable[str | Path]) -> None:
@@ -83,6 +89,9 @@ class Workspace:
                     f"--share: expected an existing path in or next to {folder}, found "
                     f"{path}; create it, or name it relative to the app's folder"
                 )
+        self.written: set[Path] = set()
+        self.imported: set[Path] = set()
+        self._copied: set[tuple[Path, int, int]] = set()
         self._changed_neighbors: set[Path] = set()
         max_size = shutil.disk_usage(tempfile.gettempdir()).free // 2
         self.skipped: set[Path] = set()
@@ -128,18 +137,46 @@ class Workspace:
                     else:
                         yield from self._walk(entry, ancestors | {real})
 
+    def list_files(self) -> list[Path]:
+        """Return the files of the folder that each run gets a copy of."""
+        files = (path for path, status in self._states.items() if status)
+        return [path for path in files if not _is_own_output(path)]
+
     def check_neighbors(self, scratch: Path) -> None:
         """Note what a run has changed next to the folder, while its copy exists."""
         self._changed_neighbors |= self._neighbors.find_changes(scratch)
 
-    def list_changes(self, ignored: Path | None = None) -> list[str]:
+    def inspect_copy(self, root: Path, imported: Iterable[Path]) -> None:
+        """Note what a run has imported, and what it has written below ``root``."""
+
+        def restore(path: Path) -> Path:
+            return self._top / path.relative_to(root) if root in path.parents else path
+
+        self.imported.update(map(restore, imported))
+        self.written.update(
+            restore(x) for x, *_ in self._list_copy(root) - self._copied
+        )
+
+    def _list_copy(self, root: Path) -> set[tuple[Path, int, int]]:
+        """Return the files in the folder's copy, with their sizes and times."""
+        copy = root / self.folder.relative_to(self._top)
+        states = set[tuple[Path, int, int]]()
+        for folder, subfolders, names in copy.walk():
+            subfolders[:] = set(subfolders) - _SKIPPED
+            for name in names:
+                with suppress(OSError):
+                    status = (folder / name).lstat()
+                    states.add((folder / name, status.st_size, status.st_mtime_ns))
+        return states
+
+    def list_changes(self, ignored: Collection[Path] = ()) -> list[str]:
         """Name what has been added, changed or removed in the folder, or next to it."""
         now = set(self._walk(self.folder, frozenset(self.folder.parents)))
         paths = {path for path, _ in now ^ self._states.items()}
         paths |= self._changed_neighbors
-        if ignored is not None:
-            paths = {path for path in paths if not path.is_relative_to(ignored)}
-        changed = (path for path in paths if not _is_own_output(path))
+        paths = {path for path in paths if not any(map(path.is_relative_to, ignored))}
+        changed = {path for path in paths if not _is_own_output(path)}
+        self.written |= changed
         return sorted(Path(os.path.relpath(x, self.folder)).as_posix() for x in changed)
 
     def copy_to(self, root: Path) -> Path:
@@ -160,6 +197,7 @@ class Workspace:
                 with suppress(FileNotFoundError, PermissionError):
                     shutil.copy2(path, copy)
         self._neighbors.mirror(locate)
+        self._copied = self._list_copy(root)
         return locate(self.folder)
 
 

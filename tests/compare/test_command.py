@@ -63,7 +63,7 @@ def test_identity_changes_nothing_and_too_strong_a_compressor_loses(form):
     strong = comparison.effects["topk(k=1)"]
     assert strong.differences["evaluate loss"].mean > 0.5
     assert strong.ratio_up > 5
-    assert ("CompressedGrid(" in str(comparison)) == (form in ("restarts", "loop"))
+    assert comparison.runs[PLAIN][0].has_own_loop == (form in ("restarts", "loop"))
     assert "strategy" not in vars(Server)
     assert "__getattribute__" not in vars(Strategy)
 
@@ -106,6 +106,7 @@ def test_an_app_that_is_not_repeatable_is_reported(monkeypatch):
     # With the size floor, later messages would outweigh the initial model.
     monkeypatch.setattr("compared_app.SHAPE", (320, 320))
     comparison = compare_app(".", run_config={"fault": "entropy"}, presets="default")
+    comparison.tolerances["loss"] = 1  # a large loss by chance would end all advice
     for text in ("not repeatable", "noise is unknown", "initial_arrays="):
         assert text in str(comparison)
     assert "join late" in " ".join(str(comparison).split())

@@ -82,8 +82,6 @@ def test_the_setting_to_try_has_done_no_harm(last, advice):
         ("server accuracy", 0.9, 0.899, "Accuracy is 0.1 points lower"),
         ("server accuracy", 90, 89.9, "Accuracy is 0.1 points lower"),
         ("server psnr", 30, 33, "The psnr is 10.0% higher"),
-        ("server reward", -10, -11, "The reward is 10.0% lower"),
-        ("server loss", 0, 0.2, "The loss is 0.2 instead of 0"),
         ("server loss", 0, 0, "The loss is the same"),
         ("server loss", 0.3, 0.1 + 0.2, "The loss is the same"),
     ],
@@ -91,6 +89,22 @@ def test_the_setting_to_try_has_done_no_harm(last, advice):
 def test_one_run_gives_its_difference(metric, old, new, words):
     sentence = judge(metric, [0.5, old], [0.5, new], seeds=1).sentence
     assert sentence.startswith(f"default: 50x less traffic. {words}")
+    assert "one run" in sentence
+
+
+@pytest.mark.parametrize(
+    ("metric", "old", "new", "words"),
+    [
+        ("server accuracy", 0.9, 0.693, "accuracy is 20.7 points lower"),
+        ("server reward", -10, -11, "the reward is 10.0% lower"),
+        ("server loss", 0.1, 0.4, "the loss is 300.0% higher"),
+        ("server loss", 0, 0.2, "the loss is 0.2 instead of 0"),
+    ],
+)
+def test_a_clear_loss_is_the_first_sentence(metric, old, new, words):
+    sentence = judge(metric, [0.5, old], [0.5, new], seeds=1).sentence
+    assert sentence.startswith(f"default: worse than plain Flower, since {words}")
+    assert "50x less traffic" in sentence
     assert "one run" in sentence
 
 

@@ -1,0 +1,271 @@
+"""`compare_app`: reads the arguments of a comparison, and carries it out."""
+
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+from fl_lowrank.errors import SettingError
+from fl_lowrank.parsing.numbers import bits_per_second
+from fl_lowrank.parsing.values import parse_int
+from fl_lowrank.runtime import extras
+from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies.reporting.formatting import format_size
+
+from .app import App, pack_app, read_app
+from .comparison import Comparison
+from .configs import read_config, read_node_configs
+from .direction import SIGNS
+from .guard import RUN_VARIABLE
+from .origin import Origin, describe_origin
+from .out_folder import OutFolder, is_result
+from .progress import show
+from .record import AppError
+from .runs import Schedule
+from .scripts import Scripts, is_script, read_scripts
+from .text import describe_changes
+from .workspace import Workspace
+
+#: What precedes and follows the number in a request for more seeds.
+COMMAND = ContextVar("COMMAND", default=("seeds=", ""))
+_LARGE_FOLDER = 10**9
+
+
+def compare_app(
+    app: str | os.PathLike[str] | ServerApp | Callable[[], Any],
+    client: ClientApp | Callable[..., Any] | None = None,
+    *,
+    num_clients: int | None = None,
+    num_rounds: int | None = None,
+    run_config: str | Mapping[str, Any] | None = None,
+    node_configs: Sequence[str | Mapping[str, Any]] = (),
+    arguments: Sequence[str] = (),
+    client_commands: Sequence[str] = (),
+    seeds: int = 1,
+    control: bool = True,
+    presets: Sequence[str] = ("default", "compact"),
+    uplinks: Sequence[str] = (),
+    downlinks: Sequence[str] = (),
+    bandwidths: Sequence[str] = (),
+    tolerances: Mapping[str, float] | None = None,
+    directions: Mapping[str, str] | None = None,
+    share: Sequence[str] = (),
+    out: str | os.PathLike[str] | None = None,
+) -> Comparison:
+    """Run an unchanged app with plain Flower and with compression, in paired runs.
+
+    Each run has new processes, and a temporary copy of the app's folder; for an app
+    that is passed as objects, of the working directory. After Ctrl-C, the finished runs
+    are returned. Print the result to see its table.
+
+    The runs of a folder's app start in that folder. If the first run misses a file that
+    exists in the current folder above it, all runs start there instead.
+
+    Runs with the same seed are paired: the global generators of Python, NumPy, PyTorch,
+    TensorFlow and MLX are seeded for each message, and so is ``default_rng()``. The
+    server has its own process, and so has each client script; other clients share one.
+    Objects reach these processes through cloudpickle, with the globals that they use.
+
+    A timeout counts only a client's own time, not its wait for the others. A late
+    client is not interrupted, but its reply is dropped. A loop that polls until a
+    deadline of its own gets every reply, in all runs.
+
+    The copy of the folder omits ``.git`` and virtual environments. If the main script's
+    path is absolute or leads out of the working directory, the scripts run in the main
+    script's folder. On Windows without the right to create symbolic links, a shared
+    folder is copied, and a large ``../data`` is missing.
+
+    Parameters
+    ----------
+    app : path, ServerApp or callable
+        The folder of the app's ``pyproject.toml``, a script (``"main.py"`` or
+        ``"-m app.main"``), a ServerApp, or a function without arguments that builds a
+        legacy strategy.
+    client : ClientApp or callable, optional
+        The ClientApp or ``client_fn``, unless ``app`` is a folder or script.
+    num_clients : int, optional
+        By default the size of the app's federation, or else 10.
+    num_rounds : int, optional
+        The number of rounds of a legacy strategy. A ServerApp chooses its own.
+    run_config : mapping or str, optional
+        Overrides the run config; a text is read as by ``flwr run``.
+    node_configs : sequence of mapping or str
+        The node config of each client, or one for all. ``{id}`` counts from 0.
+    arguments : sequence of str
+        The arguments of a script.
+    client_commands : sequence of str
+        For a script that calls ``start_server``: the command of each client, or one
+        for all, such as ``"client.py --id {id}"``.
+    seeds : int
+        The number of runs with each setting. Measuring the noise needs at least two.
+    control : bool
+        Whether to add the noise control, which only rounds the updates to 16 bits.
+    presets, uplinks, downlinks : sequence of str
+        The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
+        each on its own. An app that compresses already also runs as it is, and keeps
+        its remaining settings in the other compressed runs.
+    bandwidths : sequence of str
+        Links for which the saved time is estimated: ``"5Mbit"``, or ``"5Mbit:20Mbit"``
+        for uplink and downlink.
+    tolerances : mapping, optional
+        By how much metrics may get worse; see `Comparison.list_violations`.
+    directions : mapping, optional
+        Whether ``"higher"`` or ``"lower"`` is better, for metrics with unusual names.
+    share : sequence of str
+        Paths in or next to the folder that all runs use in place, such as datasets.
+        With ``["."]``, the folder is not copied.
+    out : path, optional
+        A folder for the table, the JSON, the plots, and the log of each run. It also
+        keeps the finished runs, so that a later call only adds the missing seeds.
+        ``tolerances``, ``directions`` and ``bandwidths`` may differ in that call. Other
+        options, other versions of fl-lowrank, Python, Flower, PyTorch or NumPy, and
+        changed files start anew, and move the results to a subfolder ``earlier-N``.
+        The files that count are those in the app's folder, and the imported modules
+        that are not installed. Documents, hidden files, shared data and files that the
+        app writes do not count, and neither do environment variables.
+
+    Raises
+    ------
+    AppError
+        If the app cannot be loaded, or fails with plain Flower.
+    SettingError, SpecError
+        If an argument is invalid.
+    """
+    if RUN_VARIABLE in os.environ:
+        raise AppError(
+            "the app calls compare_app when it is imported; put that call under "
+            'if __name__ == "__main__"'
+        )
+    if num_clients is not None:
+        num_clients = parse_int("compare", "clients", num_clients, least=1)
+    loaded: App | Scripts
+    if isinstance(app, str | os.PathLike) and is_script(os.fspath(app)):
+        if run_config or node_configs or num_rounds or client:
+            raise SettingError(
+                "expected only arguments and client commands for a script, found a "
+                "config, num_rounds or a client; pass the script's arguments after --"
+            )
+        commands = _to_list(client_commands)
+        loaded = read_scripts(
+            os.fspath(app), _to_list(arguments), commands, num_clients
+        )
+    elif arguments or client_commands:
+        raise SettingError(
+            "expected --client and arguments after -- only with a script such as "
+            "server.py, found another kind of app; use --run-config and --clients"
+        )
+    else:
+        loaded = _load_app(app, client, num_rounds, read_config(run_config or {}))
+        loaded = _configure_clients(loaded, num_clients, node_configs)
+    seeds = parse_int("compare", "seeds", seeds, least=1)
+    settings = {
+        **{name: {"preset": name} for name in _to_list(presets)},
+        **{spec: {"uplink": spec} for spec in _to_list(uplinks)},
+        **{f"downlink {spec}": {"downlink": spec} for spec in _to_list(downlinks)},
+    }
+    for setting in settings.values():  # report mistakes before the first run
+        Compressed(FedAvg(), **dict[str, Any](setting))
+    links = {text: _parse_link(text) for text in _to_list(bandwidths)}
+    # The first run tells the number of clients, since a script chooses its own.
+    comparison = Comparison(0, settings, links, dict(tolerances or {}))
+    comparison.directions = _check_directions(directions or {})
+    comparison.app_name = loaded.folder.name
+    comparison.command = COMMAND.get()
+    share = _to_list(share)
+    folder = None
+    if out is not None:
+        extras.load("matplotlib", "plots", "--out")
+        options = {"settings": settings, "control": control, "share": sorted(share)}
+        origin = _describe_origin(loaded, options, Workspace(loaded.folder, share))
+        folder = OutFolder(Path(out), origin, seeds)
+    workspace = Workspace(loaded.folder, share)  # after earlier results have moved
+    if workspace.size > _LARGE_FOLDER:
+        size = format_size(workspace.size)
+        show(f"Each run copies {size}; pass large inputs to --share to save time.\n")
+    try:
+        Schedule(comparison, loaded, workspace, folder, seeds, control).run_all()
+    except KeyboardInterrupt:
+        show("interrupted\n")
+        if not comparison.runs:
+            raise
+        comparison.is_interrupted = True
+    finally:
+        if comparison.changed_files and len(comparison.runs) < 2:  # perhaps no report
+            show(f"{describe_changes(comparison.changed_files)}\n")
+    if out is not None:
+        comparison.save(out)
+    return comparison
+
+
+def _load_app(
+    app: object, client: object, num_rounds: int | None, run_config: dict[str, Any]
+) -> App:
+    if num_rounds is not None and isinstance(app, str | os.PathLike | ServerApp):
+        raise SettingError(
+            "expected num_rounds only with a legacy strategy, found an app that "
+            "chooses its own rounds; set them in run_config"
+        )
+    if isinstance(app, str | os.PathLike):
+        return read_app(Path(app).expanduser().resolve(), run_config)
+    return pack_app(app, client, num_rounds, run_config)
+
+
+def _configure_clients(
+    app: App, num_clients: int | None, configs: Sequence[str | Mapping[str, Any]]
+) -> App:
+    configs = [configs] if isinstance(configs, str | Mapping) else configs
+    count = num_clients or (len(configs) if len(configs) > 1 else app.num_clients)
+    tables = read_node_configs(configs, count) if configs else None
+    return replace(app, num_clients=count, node_configs=tables)
+
+
+def _describe_origin(
+    app: App | Scripts, options: Mapping[str, object], workspace: Workspace
+) -> Origin:
+    """Return all that the runs of an app depend on, besides their seeds."""
+    options = {**options, "folder": app.folder, "clients": app.num_clients}
+    scripts = []
+    caller = None
+    if isinstance(app, Scripts):
+        commands = [app.server, *app.clients]
+        options["app"] = commands
+        scripts = [x.target for x in commands if isinstance(x.target, Path)]
+    else:
+        options["app"] = app.digest or app.components
+        options["run config"] = sorted(app.run_config.items())
+        options["node configs"] = app.node_configs
+        # The script that has pickled an app also holds the number of seeds.
+        if app.digest and (main := getattr(sys.modules["__main__"], "__file__", None)):
+            caller = Path(main).resolve()
+    return describe_origin(
+        options, workspace, scripts, lambda path: path == caller or is_result(path)
+    )
+
+
+def _to_list(texts: Iterable[str]) -> list[str]:
+    return [texts] if isinstance(texts, str) else list(map(str, texts))
+
+
+def _check_directions(directions: Mapping[str, str]) -> dict[str, str]:
+    for metric, direction in directions.items():
+        if direction not in SIGNS:
+            raise SettingError(
+                f'expected "higher" or "lower" as the direction of {metric!r}, found '
+                f"{direction!r}; name the one that is better"
+            )
+    return dict(directions)
+
+
+def _parse_link(text: str) -> tuple[float, float]:
+    up, _, down = text.partition(":")
+    try:
+        return bits_per_second(up), bits_per_second(down or up)
+    except ValueError as error:
+        raise SettingError(f"expected a link speed, found {text!r}; {error}") from None

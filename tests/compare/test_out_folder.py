@@ -1,0 +1,255 @@
+"""``--out`` keeps finished runs, and overwrites no result."""
+
+import gc
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import fl_lowrank
+from fl_lowrank.__main__ import main
+from fl_lowrank.compare import Comparison, compare_app, runs
+from fl_lowrank.compare.command import _split_at_seeds
+from fl_lowrank.compare.process import run_here
+from fl_lowrank.compare.record import Call, RunRecord
+from tests.support.compared_folders import read_files, write_app
+
+OUT = Path("report")
+
+
+@pytest.fixture(autouse=True)
+def app_folder(tmp_path, monkeypatch):
+    write_app(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("fl_lowrank.compare.comparison.draw_metrics", lambda *_: None)
+
+
+@pytest.fixture
+def jobs(monkeypatch, tmp_path_factory):
+    """Replace each run by one that writes a model into its copy; list their jobs."""
+    jobs = []
+
+    def run_job(job, workspace, progress, log):
+        jobs.append(job)
+        root = tmp_path_factory.mktemp("run")
+        (workspace.copy_to(root) / "results/model.pt").write_text("trained")
+        workspace.inspect_copy(root, [])
+        log.write_text(f"job {len(jobs)}")
+        calls = [Call(1, 0, "train", 9000, 9000)]
+        curves = {"server loss": {0: 2.0, 1: 1.0}}
+        return RunRecord(calls, curves, {"mod": 0, "server": 0}, checksum=job.seed)
+
+    monkeypatch.setattr(runs, "run_job", run_job)
+    return jobs
+
+
+def compare(**options):
+    return compare_app(".", **{"presets": ["default"], "out": OUT} | options)
+
+
+def read_results(folder):
+    files = read_files(folder).items()
+    return {path.relative_to(folder): x for path, x in files if path.is_file()}
+
+
+def test_more_seeds_run_only_the_new_ones(jobs, capsys):
+    compare(seeds=2)
+    jobs.clear()
+    comparison = compare(seeds=3)
+    assert [job.seed for job in jobs] == [2, 2, 2]
+    assert comparison.effects["default"].num_seeds == 3
+    assert comparison.is_repeatable
+    assert not comparison.changed_files
+    assert "Reusing 7 finished runs.\nThe other 3 runs" in capsys.readouterr().err
+    assert not list(OUT.glob("earlier-*"))
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["results/model.pt", "results/second.pt", "final.pt", "day/2.pt", "README.md"],
+)
+def test_tolerances_and_results_of_the_app_do_not_count(name, jobs):
+    compare()
+    jobs.clear()
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_text("of a deployment")
+    options = {"directions": {"loss": "lower"}, "bandwidths": ["1Mbit"]}
+    assert "tolerance of 0.1" in str(compare(tolerances={"loss": 0.1}, **options))
+    assert not jobs
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"num_clients": 3}, "options have changed (clients)"),
+        ({"run_config": "files=true"}, "(run config)"),
+        ({"node_configs": ["site=1"]}, "(node configs)"),
+        ({"presets": ["compact"]}, "(settings)"),
+        ("compared_app.py", "files have changed (compared_app.py)"),
+        ("data/input.txt", "input.txt"),
+        ("data/more.txt", "more.txt"),
+        (None, "fl-lowrank is now 99 instead of"),
+    ],
+)
+def test_any_other_change_starts_anew(change, reason, jobs, capsys, monkeypatch):
+    compare()
+    before = read_results(OUT)
+    jobs.clear()
+    if change is None:
+        monkeypatch.setattr(fl_lowrank, "__version__", "99")
+    elif isinstance(change, str):
+        Path(change).write_text("edited")
+    comparison = compare(**change if isinstance(change, dict) else {})
+    assert len(jobs) == 4
+    assert not comparison.changed_files
+    message = capsys.readouterr().err
+    assert "Starting anew" in message
+    assert reason in message
+    assert read_results(OUT / "earlier-1") == before
+
+
+def test_fewer_seeds_or_a_mistaken_call_lose_no_run_and_no_report(jobs):
+    compare(seeds=2)
+    report = (OUT / "comparison.json").read_bytes()
+    jobs.clear()
+    compare(seeds=1)
+    assert (OUT / "earlier-1/comparison.json").read_bytes() == report
+    assert not jobs
+    compare(num_clients=3)
+    jobs.clear()
+    compare(seeds=2)
+    assert (OUT / "comparison.json").read_bytes() == report
+    assert not jobs
+
+
+def test_the_results_of_an_earlier_release_are_moved_but_no_other_file(jobs, capsys):
+    (OUT / "logs").mkdir(parents=True)
+    names = "comparison.txt", "comparison.json", "server-loss.png", "server-loss.pdf"
+    for name in (*names, "logs/1-plain-Flower-seed-0.log"):
+        (OUT / name).write_text(f"old {name}")
+    before = read_results(OUT)
+    for name in ("notes.txt", "logs/own.log"):
+        (OUT / name).write_text("mine")
+    compare()
+    assert read_results(OUT / "earlier-1") == before
+    assert (OUT / "notes.txt").exists()
+    assert (OUT / "logs/own.log").exists()
+    assert "Starting anew" in capsys.readouterr().err
+
+
+def test_interrupted_failed_and_damaged_runs_are_repeated(jobs, monkeypatch):
+    def fail(job, *others, run_job=runs.run_job):
+        if job.seed == 1:
+            raise KeyboardInterrupt
+        record = run_job(job, *others)
+        record.error = "crash" if len(jobs) == 2 else ""
+        return record
+
+    with monkeypatch.context() as patch:
+        patch.setattr(runs, "run_job", fail)
+        assert compare(seeds=2).is_interrupted
+    (OUT / "kept-runs/3-noise-control-seed-0.json").write_text('{"series": ')
+    jobs.clear()
+    assert not compare(seeds=2).list_violations()
+    assert [job.seed for job in jobs] == [0, 0, 1, 1, 1]
+
+
+def test_later_runs_start_in_the_same_folder(jobs, tmp_path, monkeypatch):
+    starts = []
+
+    def run_job(job, workspace, *others, run_job=runs.run_job):
+        starts.append(workspace.locate_start(workspace.folder))
+        record = run_job(job, workspace, *others)
+        if starts[-1] != tmp_path:
+            record.error = "FileNotFoundError: 'goal.txt'"
+        return record
+
+    monkeypatch.setattr(runs, "run_job", run_job)
+    write_app(tmp_path / "app")
+    (tmp_path / "goal.txt").touch()
+    for seeds in (1, 2):
+        compare_app("app", presets=["default"], seeds=seeds, out=OUT)
+    assert starts == [tmp_path / "app", *[tmp_path] * 7]
+
+
+def test_the_verdict_gives_the_whole_command(jobs, capsys):
+    assert main(["compare", "--presets", "default", "--out", "my report"]) == 0
+    command = "fl-lowrank compare --presets default --out 'my report' --seeds 3"
+    assert capsys.readouterr().out.endswith(f": {command}\n")
+    assert compare().verdicts["default"].sentence.endswith(": seeds=3")
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("app --seeds 3 --json", "app --seeds 9 --json"),
+        ("--seeds=3 app", "--seeds 9 app"),
+        ("--seed 3 --share data", "--seeds 9 --share data"),
+        ("main.py -- --seeds 3", "main.py --seeds 9 -- --seeds 3"),
+    ],
+)
+def test_only_the_number_of_seeds_is_replaced(given, expected):
+    assert "9".join(_split_at_seeds(given.split())) == f"fl-lowrank compare {expected}"
+
+
+@pytest.mark.ci
+def test_kept_runs_give_the_report_of_one_call(tmp_path, tmp_path_factory, monkeypatch):
+    def run_job(job, *others):
+        return run_here(job, tmp_path_factory.mktemp("run"))
+
+    def describe(comparison: Comparison):
+        content = json.loads(comparison.to_json())
+        return content["curves"], content["notes"], content["verdicts"]
+
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(runs, "run_job", run_job)
+    monkeypatch.setattr(gc, "freeze", lambda: None)
+    first = compare(num_clients=2)
+    second = compare(num_clients=2, seeds=2)
+    assert second.runs["default"][0] == first.runs["default"][0]  # with its CPU times
+    assert describe(second) == describe(compare(num_clients=2, seeds=2, out=None))
+
+
+SCRIPT = """
+import sys, torch
+from flwr.client import NumPyClient
+from flwr.server.strategy import FedAvg
+from fl_lowrank.compare import compare_app
+
+DATA = torch.ones(3)
+
+class Site(NumPyClient):
+    def get_parameters(self, config):
+        return [DATA.numpy()]
+
+    def fit(self, parameters, config):
+        sys.path.append("../common")
+        import steps
+        return [parameters[0] + steps.SIZE], 1, {}
+
+compare_app(
+    lambda: FedAvg(fraction_evaluate=0), lambda context: Site().to_client(),
+    num_clients=2, num_rounds=1, presets=["default"], control=False, out="report",
+    seeds=1,
+)
+"""
+
+
+@pytest.mark.slow(minutes=3)
+def test_a_script_resumes_until_a_module_outside_its_folder_changes(tmp_path):
+    def run(script):
+        (tmp_path / "work/main.py").write_text(script)
+        options = {"capture_output": True, "text": True}
+        done = subprocess.run([sys.executable, "main.py"], cwd="work", **options)
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    for name in ("work", "common"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "common/steps.py").write_text("SIZE = 1")
+    run(SCRIPT)
+    assert "Reusing 3 finished runs" in run(SCRIPT.replace("seeds=1", "seeds=2"))
+    (tmp_path / "common/steps.py").write_text("SIZE = 2")
+    assert "steps.py). Moved the results" in run(SCRIPT)

@@ -180,6 +180,7 @@ def answer_task(
     reply = call_client(
         app, contexts, request, Fault(), lambda event: None, raise_errors=raise_errors
     )
+    assert reply is not None, "only an injected fault leaves no reply"
     record = recorder.record
     observed = replace(record)
     record.seconds = dict.fromkeys(record.seconds, 0.0)

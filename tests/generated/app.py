@@ -39,6 +39,8 @@ TROUBLES = ("app error", "huge update", "non-finite update", "no examples")
 SECRET_MODELS = ("secret head", "groups", "turns")
 #: The norm of clipped updates; less than that of any ordinary update of a matrix.
 CLIPPING_NORM = 0.02
+#: The values of `App.edit` with which the server abandons its training.
+RESTARTS = "first model", "new weights"
 
 
 class Literal:
@@ -157,9 +159,10 @@ class App(Literal):
         The learning rate: ``constant``, ``decaying``, ``paused`` (0 in round 3), or
         ``by client`` (which is 0 for client 1 in round 2).
     clips : bool
-        Whether clients clip their updates to `CLIPPING_NORM`.
+        Whether clients clip their updates to `CLIPPING_NORM`, with ``clipped=True``.
     edit : str
         What the server does to the model after even rounds; see `behaviors.EDITS`.
+        With one of the `RESTARTS`, it replaces the model after round 2.
     has_checkpoint : bool
         Whether the server writes a checkpoint even if it never resumes.
     resume_after : int
@@ -242,7 +245,7 @@ class App(Literal):
 
     @property
     def limits_norm(self) -> bool:
-        """Whether clients scale decoded updates down to the length of their own."""
+        """Whether clients may scale decoded updates down to the length of their own."""
         has_rule = any(a.role in ("uplink rule", "lossless rule") for a in self.arrays)
         return self.uplink == "auto" and not (has_rule or self.is_stateful)
 
@@ -316,11 +319,11 @@ class App(Literal):
     def compute_unit(self, client: int, round_: int) -> float:
         """Return the rate by which an update is divided; 0 if it skips error feedback.
 
-        The round's first nonzero rate applies to an aggregated feedback state, and to
-        a client whose own rate is 0. The legacy API sees each call by itself.
+        The round's first nonzero rate applies to an aggregated feedback state. The
+        legacy API sees each call by itself.
         """
         own = self.compute_rate(client, round_)
-        if self.front_end == "legacy" or (own and not self.is_stateful):
+        if self.front_end == "legacy" or not self.is_stateful:
             return own
         rates = (self.compute_rate(c, round_) for c in self.sample_clients(round_))
         return next(filter(None, rates), 0.0)

@@ -6,11 +6,11 @@ that differ by rounding stay close.
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from tests.generated.app import CLIPPING_NORM, SECRET_MODELS, App, ArraySpec
+from tests.generated.app import CLIPPING_NORM, RESTARTS, SECRET_MODELS, App, ArraySpec
 
 #: The arrays of a model, by their index in `App.arrays`.
 Model = dict[int, np.ndarray]
@@ -217,6 +217,8 @@ def spoil_model(app: App, trained: Model, mishaps: set[str]) -> Model:
         x += (1e4, 1e12, 1e20, 1e30)[app.seed % 4] * _draw_normal(app, x.shape, 6)
     if "non-finite update" in mishaps:
         x.flat[:: 1 + app.seed % 7] = (np.nan, np.inf, -np.inf)[app.seed % 3]
+        if (app.front_end, app.strategy) != ("Compressed", "FedAvg"):
+            x.fill(np.nan)  # the app's own code would get anything else as it is
     return trained | {0: x}
 
 
@@ -247,6 +249,9 @@ def _prepare_step(
 
 def edit_model(app: App, model: Model, round_: int) -> Model:
     """Return the arrays that the server replaces after a round."""
+    if app.edit in RESTARTS:
+        seed = app.seed + (app.edit == "new weights")
+        return create_model(replace(app, seed=seed)) if round_ == 2 else {}
     if app.edit == "none" or not round_ or round_ % 2:
         return {}
     return {

@@ -181,7 +181,7 @@ def draw_troubled_apps(*kinds: str, **choices: Sequence[Any]) -> st.SearchStrate
 
 
 def draw_clipping_apps() -> st.SearchStrategy[App]:
-    """Draw apps whose clients clip, and whose residuals show the unscaled updates."""
+    """Draw apps whose clients clip, with error feedback."""
 
     def restrict(app: App) -> App:
         arrays = ArraySpec(), ArraySpec((72, 64))

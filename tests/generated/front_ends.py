@@ -55,6 +55,7 @@ def list_settings(app: App) -> dict[str, Any]:
         "exact": [app.name_array(i) for i in app.select_arrays("exact")],
         "personal": [app.name_array(i) for i in app.select_arrays("personal")],
         "replays": app.replays,
+        "clipped": app.clips or None,
     }
 
 

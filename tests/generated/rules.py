@@ -4,7 +4,7 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
-from tests.generated.app import App, ArraySpec, Mishap
+from tests.generated.app import RESTARTS, App, ArraySpec, Mishap
 from tests.generated.drawing import draw_apps, draw_clipping_apps, draw_ordinary_apps
 from tests.generated.properties.targets import TARGETS
 
@@ -103,7 +103,10 @@ APPS_BY_CHECK: dict[str, SearchStrategy[App]] = {
         uplink="auto",
         downlink=True,
     ),
-    "scaled update": draw_clipping_apps(),
+    "clipped update": draw_clipping_apps(),
+    "restart": draw_ordinary_apps(
+        edit=RESTARTS, num_rounds=[4, 5], own_models=["none"]
+    ),
     "estimate": draw_apps(  # only this mean reads a sum that has lost a client
         ArraySpec(),
         front_end="Compressed",

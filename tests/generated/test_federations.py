@@ -92,8 +92,7 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
 @pytest.mark.parametrize("label", APPS_BY_CHECK)
 def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
     tally = Tally()
-    count = 14 if label == "scaled update" else 7  # few apps reach this
-    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], count, label)
+    check_sample(partial(check_app, tally=tally), APPS_BY_CHECK[label], 7, label)
     assert any(counts[label] for counts in tally.checks.values())
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from tests.generated.app import CLIPPING_NORM, SHARE_RATES, App
+from tests.generated.app import CLIPPING_NORM, RESTARTS, SHARE_RATES, App
 from tests.generated.behaviors import to_real
 from tests.generated.properties.compare import (
     compute_rounding,
@@ -60,8 +60,9 @@ def check_conservation(record: Record) -> Iterator[str]:
         if not call.unit:
             continue  # sent without error feedback; the next call checks the state
         if app.clips and is_seen:
-            yield _check_clipped_update(record, turn)
-            continue
+            yield _check_clipped_update(call)
+        if app.edit in RESTARTS and is_seen and call.round > 2 and turn.last is None:
+            yield "restart"  # the balance below then holds without a residual
         for index in call.trained:
             if app.is_stateful and app.arrays[index].is_float:
                 yield from _check_shared_vector(app, turn, turns.get(turn.last), index)
@@ -69,29 +70,12 @@ def check_conservation(record: Record) -> Iterator[str]:
                 yield from _check_array(app, turn, index)
 
 
-def _check_clipped_update(record: Record, turn: Turn) -> str:
-    """Check that an update which its residual has lengthened arrives at the bound."""
-    app, call = record.app, turn.call
-    found, expected = {}, {}
-    for i, trained in call.trained.items():
-        found[i] = to_real(call.decoded[i]) - call.sent[i]
-        released = call.unit * (read_state(turn.last, i) - read_state(call, i))
-        expected[i] = to_real(trained) - call.received[i] + released
-    norm, unscaled = (
-        math.hypot(*map(np.linalg.norm, update.values()))
-        for update in (found, expected)
-    )
-    # Three updates that arrive together reveal the bound; earlier ones may have.
-    together = sum(c.has_arrived for c in record.trainings if c.round == call.round)
-    is_known = together >= 3 and app.front_end != "FedBuff"
-    is_known |= abs(norm - CLIPPING_NORM) < abs(norm - unscaled)
-    is_scaled = is_known and not app.limits_norm and unscaled > CLIPPING_NORM
-    scale = CLIPPING_NORM / unscaled if is_scaled else 1.0
-    for i, x in found.items():
-        tolerance = compute_rounding(app.arrays[i], call.decoded[i], call.received[i])
-        where = f"{call}, array {i}"
-        require_close(x, scale * expected[i], tolerance, "wrong clipped update", where)
-    return "scaled update" if scale < 0.99 else "residual"
+def _check_clipped_update(call: Call) -> str:
+    """Check that neither the residual nor the compressor has lengthened an update."""
+    changes = (to_real(call.decoded[i]) - call.sent[i] for i in call.trained)
+    norm = math.hypot(*map(np.linalg.norm, changes))
+    require(norm < 1.001 * CLIPPING_NORM, "a clipped update is too long", call)
+    return "clipped update"
 
 
 def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:

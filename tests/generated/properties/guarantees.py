@@ -255,5 +255,8 @@ def check_no_warning(record: Record) -> Iterator[str]:
         # The manual promises this one if clients come and go.
         if app.num_connected is not None:
             warnings = [w for w in warnings if "has evicted their references" not in w]
+        # The manual promises this one if the server's edits look like noise.
+        if app.edit in ("prune", "clamp") or app.own_models != "none":
+            warnings = [w for w in warnings if "clipped=True" not in w]
         require(not warnings, "an ordinary app gets a warning", warnings)
         yield "ordinary app"

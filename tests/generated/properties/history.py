@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from tests.generated.app import RESTARTS
 from tests.generated.properties.compare import may_be_delta
 from tests.generated.record import Call, Record
 
@@ -56,6 +57,11 @@ def list_turns(record: Record) -> Iterator[Turn]:
         client = call.client
         if reset_after is not None and call.round != reset_after:
             members, reset_after = {}, None
+        is_abandoned = (
+            client in members and members[client].call.round <= 2 < call.round
+        )
+        if app.edit in RESTARTS and is_abandoned and not app.is_stateful:
+            del members[client]
         # A node can commit its last update or roll it back, and has no other state.
         stored = call.last_saved, bases.get(call.last_saved)
         is_lost = client in members and members[client].call not in stored

@@ -1,0 +1,203 @@
+"""After a restart, no trace of the abandoned rounds remains; other runs lose nothing."""
+
+import numpy as np
+import pytest
+from flwr.app import Message, RecordDict
+from flwr.serverapp.strategy import FedAdam, FedAvgM
+
+from fl_lowrank.clients import CompressionMod
+from fl_lowrank.compat.checkpoints import upgrade_checkpoint
+from fl_lowrank.downlink.target import Target
+from fl_lowrank.feedback import named
+from fl_lowrank.feedback_state.server import RESTARTED, ServerFeedbackState
+from fl_lowrank.flower.model import Model
+from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.strategies.messaging.restarts import RestartTracker
+from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
+from tests.support.federations import Federation, draw, take_step
+from tests.support.small_runs import Overriding, app_of, logged, record_of
+
+
+def restarts(request):
+    return request.applied == RESTARTED
+
+
+def restart_in_round_4(how, secret=0.0, **options):
+    """Return a run whose rounds 2 and 3 train on a secret, and are then abandoned."""
+
+    def train(model, client, round_):
+        step = draw(client, round_) + secret * draw(7) * (round_ in (2, 3))
+        return model | {"w": model["w"] + 0.01 * step}
+
+    def edit(model, round_, _):
+        new = run.models[1] if how == "checkpoint" else model | {"w": draw(8)}
+        return new if round_ == 4 else model
+
+    run = Federation({"w": draw(0), "frozen": draw(1)}, train, edit, **options)
+    return run
+
+
+@pytest.mark.parametrize("evaluates", [False, True])
+@pytest.mark.parametrize("over_grid", [False, True])
+@pytest.mark.parametrize("how", ["checkpoint", "new weights"])
+@pytest.mark.quick_cases("checkpoint-False-False")
+def test_the_abandoned_rounds_leave_no_trace(how, over_grid, evaluates):
+    options = {"fraction_evaluate": float(evaluates)}
+    first, second = (
+        restart_in_round_4(how, secret, options=options).run(4, over_grid=over_grid)
+        for secret in (0.0, 5.0)
+    )
+    assert first.list_rounds(restarts) == second.list_rounds(restarts) == [4]
+    assert not first.warnings
+    sent = first.edit(first.models[3], 4, 0)["w"]
+    for found in second.received[4, 0]["w"] - sent, second.models[4]["w"] - sent:
+        assert abs(np.corrcoef(found.ravel(), draw(7).ravel())[0, 1]) < 0.05
+    # The frozen array was not sent again, and so stays as precise as it was.
+    assert np.array_equal(*(second.received[r, 0]["frozen"] for r in (3, 4)))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("stop", [3, 4, 5])
+@pytest.mark.parametrize("how", ["checkpoint", "new weights"])
+def test_a_client_that_is_sampled_later_restarts_too(how, stop, tmp_path):
+    path = tmp_path / "run.ckpt"
+    run = restart_in_round_4(how, sample=lambda r: (0,) if r in (4, 5) else (0, 1))
+    run.run(stop, checkpoint=path).run(7, resume=path)
+    assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[4], [6]]
+
+
+@pytest.mark.ci
+def test_a_stateful_method_keeps_its_state():
+    assert (
+        not restart_in_round_4("checkpoint")
+        .run(4, feedback="ef21")
+        .list_rounds(restarts)
+    )
+
+
+def refactor(model, *_):
+    u, s, v = np.linalg.svd(model["b"] @ model["a"], full_matrices=False)
+    signs = np.sign(draw(int(1e6 * s[0]), shape=(8,)))
+    return {"b": u[:, :8] * s[:8] * signs, "a": v[:8] * signs[:, None]}
+
+
+def take_turns(scale):
+    """Clients 0 and 1 train in turns, each on its own model."""
+    own = {0: {"w": draw(0)}, 1: {"w": draw(0) + scale * (draw(1) - draw(0))}}
+
+    def edit(model, round_, client):
+        if round_ > 1:
+            own[1 - client] = model
+        return own[client]
+
+    return Federation(edit=edit, sample=lambda r: (1 - r % 2,), base=Overriding)
+
+
+def resend_model():
+    run = Federation(edit=lambda model, r, _: run.models[2] if r == 4 else model)
+    return run
+
+
+ORDINARY = {
+    "momentum": lambda: Federation(base=FedAvgM, options={"server_momentum": 0.9}),
+    "FedAdam": lambda: Federation(base=FedAdam, options={"eta": 10.0}),
+    "noise": lambda: Federation(edit=lambda m, r, _: {"w": m["w"] + 3**r * draw(r)}),
+    "zeros": lambda: Federation({"w": np.zeros((200, 200), np.float32)}),
+    "sites load a file": lambda: Federation(
+        train=lambda m, c, r: take_step({"w": draw(5)} if r == 1 else m, c, r)
+    ),
+    "unrelated models in turns": lambda: take_turns(1.0),
+    "related models in turns": lambda: take_turns(0.1),
+    "refactored": lambda: Federation(
+        {"b": draw(0, shape=(400, 8)), "a": draw(1, shape=(8, 400))}, edit=refactor
+    ),
+    "best model again": resend_model,
+}
+
+
+@pytest.mark.parametrize("name", ORDINARY)
+@pytest.mark.quick_cases("unrelated models in turns", "sites load a file")
+def test_an_ordinary_run_keeps_its_residuals(name):
+    run = ORDINARY[name]().run(6)
+    assert not any(map(restarts, run.requests.values()))
+
+
+FIRST, DIRECTION = draw(0), draw(1)
+SECOND, THIRD = FIRST + 0.01 * DIRECTION, FIRST + 0.02 * DIRECTION
+SMALL_RATE = 1e-5
+
+
+class Sweep:
+    """A loop over one client, which moves each model in the same direction."""
+
+    def __init__(self, *models):
+        self.nodes = LoopbackGrid(app_of(self.step, [CompressionMod()]), 1)
+        self.grid = CompressedGrid(
+            self.nodes, uplink="topk(fraction=0.3)", downlink=None, clipped=False
+        )
+        for model in models:
+            self.send(model)
+
+    def step(self, arrays, _):
+        return {"w": arrays["w"] + self.rate * DIRECTION}
+
+    def send(self, model, rate=0.01, kind="train"):
+        self.rate = rate
+        content = RecordDict({"arrays": record_of(w=model)})
+        return self.grid.send_and_receive(
+            [Message(content, self.nodes.node_ids[0], kind)]
+        )
+
+    def delivers_residual(self, model):
+        """Return whether more arrives of a small update than the client has trained."""
+        (reply,) = self.send(model, SMALL_RATE)
+        change = reply.content["arrays"]["w"].numpy() - model
+        return np.linalg.norm(change) > 2 * SMALL_RATE * np.linalg.norm(DIRECTION)
+
+
+def test_each_trial_of_a_sweep_starts_without_a_residual_or_a_warning():
+    sweep = Sweep()
+    with logged() as warnings:
+        for _ in range(3):
+            assert not sweep.delivers_residual(FIRST)
+            sweep.send(SECOND)
+    assert not warnings
+
+
+@pytest.mark.ci
+def test_one_restart_may_follow_another():
+    sweep = Sweep(FIRST, draw(2))
+    assert not sweep.delivers_residual(draw(3))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("models", [[FIRST], [FIRST, SECOND, FIRST]])
+def test_the_same_model_again_keeps_the_residual(models):
+    assert Sweep(*models).delivers_residual(FIRST)
+
+
+@pytest.mark.ci
+def test_an_evaluation_of_an_earlier_model_keeps_the_residual():
+    sweep = Sweep(FIRST, SECOND)
+    sweep.send(FIRST, 0.0, "evaluate")
+    assert sweep.delivers_residual(THIRD)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", [Fault(request=()), Fault(reply=())])
+def test_a_lost_message_does_not_bring_the_residual_back(fault):
+    sweep = Sweep(FIRST, SECOND)
+    sweep.nodes.faults = ScriptedFaults({(sweep.nodes.exchange + 1, 0): fault})
+    assert not any(reply.has_content() for reply in sweep.send(FIRST))
+    assert not sweep.delivers_residual(THIRD)
+
+
+def test_a_checkpoint_of_release_0_23_knows_its_first_model():
+    first, later = (Target(Model({"": record_of(w=x)}), ()) for x in (FIRST, THIRD))
+    book = ServerFeedbackState(named("ef")).state_dict()
+    book["trials"] = {"first": first.model.digest, "advanced": ["a"]}
+    stored = upgrade_checkpoint({"book": book, "ledger": {}})["restarts"]
+    for target in first, later:
+        tracker = RestartTracker.from_state_dict(stored)
+        tracker.place_model(target, 5, "a", {}, is_refactored=False)
+        assert tracker.restarts("a", target.model) == (target is first)

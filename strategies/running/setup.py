@@ -91,7 +91,7 @@ def create_downlink(
     )
     if settings.resume is not None and stored is not None:
         folder = ReferenceFolder(settings.resume, settings.who)
-        folder.load(server, stored, checkpoint["secure"]["integers"])
+        folder.load(server, stored, checkpoint["integers"])
     return CompressedDownlink(
         server,
         state.advice,

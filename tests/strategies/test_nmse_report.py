@@ -118,12 +118,10 @@ def test_a_dp_wrapper_gets_no_report(wrapper):
     assert not any(request.asks_nmse for request in requests)
 
 
-def test_detected_clipping_hides_the_reports_but_changes_no_request():
-    directions = [noise(seed, SHAPE) for seed in range(4, 8)]
-    updates = [{"a": x / np.linalg.norm(x), "b": 0.0} for x in directions]
-    errors, _, requests = run(TOPK, updates)
+def test_clipped_updates_report_no_error():
+    errors, _, requests = run(TOPK, clipped=True)
     assert errors == [None] * 3
-    assert all(request.asks_nmse for request in requests)
+    assert not any(request.asks_nmse for request in requests)
 
 
 @pytest.mark.parametrize(

@@ -146,7 +146,7 @@ def hash_model(model):
 
 
 def verify_checksums(failing=(), **options):
-    """Return a run whose client 0 trains only exact models, and the rounds it trains."""
+    """Return a run whose client 0 trains only exact models, and when it trains."""
     trained = []
 
     def step(model, client, round_):
@@ -182,7 +182,7 @@ def test_the_step_ahead_alone_can_make_a_model_approximate():
 def test_exact_models_stop_if_they_do_not_help():
     run, _ = verify_checksums(failing=range(1, 6))
     run.run(5)
-    assert run.list_rounds(lambda request: "ahead=0" in request.feedback) == [3]
+    assert run.list_rounds(lambda request: "ahead" not in request.feedback) == [3]
 
 
 @pytest.mark.ci

@@ -1,4 +1,4 @@
-"""After a restart, no trace of the abandoned rounds remains; other runs lose nothing."""
+"""A restart leaves no trace of the abandoned rounds, and other runs lose nothing."""
 
 import numpy as np
 import pytest
@@ -30,8 +30,9 @@ def restart_in_round_4(how, secret=0.0, **options):
         return model | {"w": model["w"] + 0.01 * step}
 
     def edit(model, round_, _):
-        new = run.models[1] if how == "checkpoint" else model | {"w": draw(8)}
-        return new if round_ == 4 else model
+        if round_ != 4:
+            return model
+        return run.models[1] if how == "checkpoint" else model | {"w": draw(8)}
 
     run = Federation({"w": draw(0), "frozen": draw(1)}, train, edit, **options)
     return run

@@ -99,7 +99,7 @@ def test_no_reply_is_longer_than_the_clients_update(preset, api, seed):
 
     initial = [*(draw_array(kind, seed) for kind in KINDS), np.array([-1])]
     app = ListApp(initial, fit, aggregate, num_clients=2)
-    outcome = app.run(api, {"preset": preset})
+    outcome = app.run(api, {"preset": preset, "clipped": True})
     assert {kind: x for kind, x in excesses.items() if x > 1.0} == {}
     assert outcome.compute_last_ratio("up") > 1.5
 
@@ -116,7 +116,7 @@ def test_mean_of_one_client_is_no_longer_than_its_update(preset):
 
     strategy = FedAvg(1.0, 0.0, min_train_nodes=1, min_available_nodes=1)
     train(
-        Compressed(strategy, preset=preset, seed=0),
+        Compressed(strategy, preset=preset, seed=0, clipped=True),
         app_of(fit),
         num_rounds=6,
         num_nodes=1,
@@ -152,7 +152,7 @@ def test_what_is_cut_off_arrives_later():
         errors.append(replies[0][0] - draw(0) - sum(steps[:round_]))
         return replies[0]
 
-    ListApp([draw(0)], fit, aggregate, len(steps), 2).run("message", {})
+    ListApp([draw(0)], fit, aggregate, len(steps), 2).run("message", {"clipped": True})
     first, second, third = errors
     assert measure(second, first) < 2 * measure(steps[1], 0.0) < measure(first, 0.0)
     assert abs(np.vdot(third, first)) < 0.5 * np.vdot(first, first)
@@ -212,18 +212,10 @@ def test_flowers_clipping_holds_with_any_uplink(uplink):
     assert 0.45 < max(inner.norms) < 0.5001
 
 
-@pytest.mark.parametrize(
-    ("settings", "is_limited", "num_warnings"),
-    [
-        ({}, True, 0),
-        ({"uplink": "natural()"}, True, 1),
-        ({"uplink": "natural()", "max_norm": None}, False, 0),
-    ],
-)
-def test_equal_norms_are_detected_only_with_a_written_uplink(
-    settings, is_limited, num_warnings
-):
+@pytest.mark.parametrize("clipped", [None, True])
+def test_a_written_uplink_keeps_the_bound_only_on_request(clipped):
     inner = Watching()
-    warnings = train_with_unit_steps(Compressed(inner, seed=0, **settings))
-    assert len(warnings) == num_warnings
-    assert (max(inner.norms) < 1.0001) == is_limited
+    assert not train_with_unit_steps(
+        Compressed(inner, "natural()", seed=0, clipped=clipped)
+    )
+    assert (max(inner.norms) < 1.0001) == bool(clipped)

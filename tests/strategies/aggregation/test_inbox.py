@@ -250,9 +250,11 @@ def test_a_copy_of_another_clients_reply_is_rejected(feedback: str) -> None:
     assert len(rejections) == NUM_ROUNDS
 
 
-@pytest.mark.parametrize("inner", [FedAvg, Overriding])
-@pytest.mark.parametrize("value", [torch.nan, torch.inf])
-@pytest.mark.quick_cases("nan-FedAvg", "inf-Overriding")
+@pytest.mark.parametrize(
+    ("value", "inner"),
+    [(torch.nan, FedAvg), (torch.inf, FedAvg), (torch.nan, Overriding)],
+)
+@pytest.mark.quick_cases("inf-FedAvg", "nan-Overriding")
 def test_diverged_exact_arrays_are_rejected(value: float, inner: type[FedAvg]) -> None:
     def change(reply: Message) -> None:
         mean = np.full(3, value, np.float32)

@@ -87,8 +87,9 @@ def test_a_residual_does_not_lengthen_a_clipped_update(path):
     expected = WEIGHTS.copy()
     expected[0] += np.average(updates[:, 0], weights=EXAMPLES)  # in round 1
     expected[1] += 1.0  # in round 2
-    found = aggregate(path, step, {"w": WEIGHTS}, num_rounds=2)
-    np.testing.assert_allclose(found["w"], expected, rtol=1e-5)
+    found = aggregate(path, step, {"w": WEIGHTS}, num_rounds=2, clipped=True)
+    assert found["w"][1] <= expected[1]
+    np.testing.assert_allclose(found["w"], expected, atol=2e-3)  # factors have 3 digits
 
 
 @pytest.mark.parametrize("path", PATHS)

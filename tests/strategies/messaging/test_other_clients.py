@@ -151,7 +151,7 @@ def test_no_window_depends_on_the_secure_sum():
     def list_windows(scale):
         work = legacy_secure.take_steps(lambda _: scale)
         outcome = legacy_secure.federate(work, inner=ScriptedLegacy(model))
-        assert outcome.list_ways(3)[0] == "window"
+        assert outcome.list_ways(3)[0] == "full"  # it has not returned the mean
         return [plan.windows for plan in outcome.plans.values()]
 
     assert list_windows(0.5) == list_windows(4.0)

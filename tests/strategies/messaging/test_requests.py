@@ -32,7 +32,7 @@ def test_a_learning_rate_may_be_text():
     assert [request.learning_rate for request in requests] == [0.1, 0.003, 1.0]
 
 
-def test_a_step_is_skipped_only_if_every_rate_is_zero():
+def test_a_client_whose_rate_is_zero_skips_its_step():
     assert [request.zero_step for request in send_rates(0.0, 0.0)] == [True, True]
     found = [(x.zero_step, x.learning_rate) for x in send_rates(0.0, 0.3)]
-    assert found == [(False, 0.3), (False, 0.3)]
+    assert found == [(True, 1.0), (False, 0.3)]

@@ -298,8 +298,10 @@ def test_the_preset_returns_for_good_after_a_placeholder(front_end, tmp_path):
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.quick_cases("False-CompressedGrid", "True-legacy")
 def test_a_resumed_run_keeps_its_choice(front_end, is_old, tmp_path, monkeypatch):
-    def omit_choice(state, save=RunState.state_dict):
-        return save(state) | {"small_float64": False}  # as an old checkpoint is read
+    def omit_choice(state, model, save=RunState.state_dict):
+        return save(state, model) | {
+            "small_float64": False
+        }  # as an old checkpoint is read
 
     if is_old:
         monkeypatch.setattr(RunState, "state_dict", omit_choice)

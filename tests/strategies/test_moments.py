@@ -290,7 +290,8 @@ def test_old_checkpoints_keep_error_feedback_for_moments() -> None:
     means.load_state_dict(state)
     assert means.feedback_state.feedback == Plain()
     del state["feedback"]
-    means.load_state_dict(upgrade_checkpoint({"book": {}, "moments": state})["moments"])
+    old = {"book": {}, "ledger": {}, "moments": state}
+    means.load_state_dict(upgrade_checkpoint(old)["moments"])
     assert means.feedback_state.feedback == EF()
 
 

@@ -266,29 +266,8 @@ def summarize_families(results: Mapping[str, Results]) -> str:
     return families_long.tabulate_highlights(results["families-long"])
 
 
-def summarize_default(results: Mapping[str, Results]) -> str:
-    """Return the README's table of the default on two well-known tasks."""
-    rows = []
-    for title, name, task, sizes in (
-        ("Fashion-MNIST", "whole-runs", "niid-bench", "bytes"),
-        ("CIFAR-10", "comparison", "cifar10", "megabytes"),
-    ):
-        runs, scores = results[name], SCORES[name]
-        own, plain = ({"task": task, **side} for side in scores.sides)
-        rows.append(
-            [
-                _link(title, scores.section),
-                len(runs.list_values("seed", own)),
-                *(f"{runs.average(scores.figure, **x):.1f}%" for x in (plain, own)),
-                f"{runs.divide([sizes], plain, own):.0f}{TIMES}",
-            ]
-        )
-    headings = "Task", "Seeds", "Uncompressed", "Default", "Total ratio"
-    return format_table(headings, rows)
-
-
 def summarize_round_times(results: Mapping[str, Results]) -> str:
-    """Return the README's sentences on the slowest link, and on the slow client."""
+    """Return the README's sentences on the slowest link."""
     mbit = next(up for model, up, _ in deployment.LINKS if model == "resnet18")
     read_round = partial(deployment.read_round, results["slow-links"], mbit)
     plain, *_ = read_round(compressed=False, is_first=True)
@@ -298,20 +277,7 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
         f"At {mbit} Mbit/s with TLS, the first {_link('deployed round', 'slow-links')} "
         f"of ResNet-18 took **{first:.0f} s instead of {plain:.0f} s** in one run, and "
         f"later rounds {later:.0f} s. Without a smaller chunk size, plain Flower "
-        "completes no round there. On fast links, small models take longer.\n\n"
-        f"{_describe_slow_client(results['slow-links'])}\n"
-    )
-
-
-def _describe_slow_client(runs: Results) -> str:
-    plain, own = (
-        slow_client.describe_rounds(runs, compressed=flag) for flag in (False, True)
-    )
-    case = slow_client.CASE
-    return (
-        f"In a run of {case['num_rounds']} rounds, a "
-        f"{_link('slow client', 'slow-links')} whose first round exceeded the timeout "
-        f"contributed to **rounds {own}**, and with plain Flower to {plain}."
+        "completes no round there. On fast links, small models take longer.\n"
     )
 
 
@@ -331,7 +297,7 @@ def summarize_main_costs(results: Mapping[str, Results]) -> str:
         f"**{worst:.2f} points**, on a synthetic table with unscaled columns.\n"
         "- With small models and brief local training, "
         f"a run takes **{brief} times** the uncompressed "
-        f"{_link('CPU time', 'accuracy-and-traffic')}; the CIFAR-10 run above "
+        f"{_link('CPU time', 'accuracy-and-traffic')}; a CNN on CIFAR-10 "
         f"takes {cnn:.1f} times as long.\n"
     )
 
@@ -374,7 +340,6 @@ SUMMARIES = {
     "break-even": summarize_break_even,
     "losses": summarize_losses,
     "family-highlights": summarize_families,
-    "default-highlights": summarize_default,
     "typical-saving": summarize_typical_saving,
     "releases": summarize_releases,
     "round-times": summarize_round_times,

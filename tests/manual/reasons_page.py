@@ -41,7 +41,7 @@ _SECTIONS = (
         Reason.FEW_VALUES,
         Reason.FROM_ZERO,
         "The library infers these reasons from the numbers in an array. A rule for the "
-        "array's name in `uplink=` and `downlink=` overrides them.",
+        "array's name in `uplink=` and `downlink=` overrides them, except `huge`.",
     ),
     _Section("Compressed arrays", Reason.DECAYED, Reason.SECURE),
     _Section(

@@ -1,6 +1,5 @@
 """The README's Python lines run as printed, and save what the README claims."""
 
-import ast
 import re
 from functools import cache, partial
 
@@ -14,6 +13,7 @@ from torch import nn
 from benchmarks.manual import catalog, losses
 from benchmarks.manual.results import FOLDER, TIMES
 from fl_lowrank.clients import CompressionMod, build_gradient_fn
+from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.digit_apps import X, Y, accuracy, sgd
 from tests.support.small_runs import partition_of
@@ -74,7 +74,7 @@ def measure_ratios(app, strategy):
     score, up, total = federate(app, strategy)
     plain_score, plain_up, plain_total = run_plain()
     assert score > 0.7
-    if "md_" not in str(strategy.uplink.codec):  # the README warns of these
+    if "md_" not in str(strategy.uplink.codec):  # the guide offers these for research
         assert score > plain_score - 0.02
     return plain_up / up, plain_total / total
 
@@ -85,7 +85,7 @@ def read_lowest_ratio(row):
 
 
 def test_the_readme_is_short():
-    assert len(README.split()) < 850
+    assert len(README.split()) < 800
 
 
 @pytest.mark.ci
@@ -94,21 +94,23 @@ def test_each_printed_setting_saves_what_the_readme_claims():
     _, default = measure_ratios(names["app"], names["strategy"])
     assert default >= read_lowest_ratio("A short run")
 
-    found = []
-    for statement in ast.parse(CHOICES).body:
-        code = ast.unparse(statement)
-        if isinstance(statement, ast.Assign):
-            exec(code, names)
-            continue
-        app = run_two_lines()["app"]
-        if "importance" in code:
-            gradient = build_gradient_fn(build_model(), compute_loss)
-            app = ClientApp(mods=[CompressionMod(gradient=gradient)])
-        found.append(measure_ratios(app, eval(code, names)))
-    (_, precise), (_, compact), *families = found
+    (_, precise), (_, compact), (low_rank, _) = (
+        measure_ratios(run_two_lines()["app"], eval(line, names))
+        for line in CHOICES.splitlines()
+    )
     assert read_lowest_ratio('preset="precise"') <= precise < default < compact
-    assert len(families) == 3
-    assert all(uplink > 10 for uplink, _ in families)
+    assert low_rank > 10
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("family", ["sparse_dithering", "md_weighted_greedy"])
+def test_the_other_families_of_the_guide_save_as_much(family):
+    guide = (ROOT / "docs" / "guide" / "tuning.md").read_text("utf-8")
+    spec = re.search(rf"\| `({family}.+?)` \|", guide)[1]
+    gradient = build_gradient_fn(build_model(), compute_loss)
+    app = ClientApp(mods=[CompressionMod(gradient=gradient)])
+    strategy = Compressed(FedAvg(fraction_evaluate=0.0), uplink=spec)
+    assert measure_ratios(app, strategy)[0] > 10
 
 
 def test_the_opening_follows_from_the_table_that_it_links_to():

@@ -149,7 +149,7 @@ def test_a_client_whose_upload_limit_binds_does_not_step_ahead(limit, steps_ahea
 
 def test_a_cut_update_is_no_longer_than_the_clients_own():
     fleet = Fleet({UPLOAD_KEY: 600}, count=1)
-    fleet.run(10, inner=FedAvg(1.0, 0.0, 1, 1, 1), downlink=None)
+    fleet.run(10, inner=FedAvg(1.0, 0.0, 1, 1, 1), downlink=None, clipped=True)
     for round_, received in fleet.received["train", 0].items():
         trained = fleet.step(received)
         for name, x in fleet.models[round_].items():

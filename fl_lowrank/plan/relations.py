@@ -14,6 +14,7 @@ from ..sampling import Arrays, Entries, sample_entries
 UNKNOWN_SOURCE = " (reply)"
 
 _NEARER = 4.0  # required ratio of squared distances, to decide what an array is near to
+_FAR_NEARER = 50.0  # an NMSE of 0.001 of the array is then over 0.05 of its change
 _SOMEWHAT_NEARER = 1.2  # above the sampling error of that ratio
 _MIN_CORRELATION = 0.5  # of an array with the one that it has grown from
 _PRODUCT_ERROR = 1e-12  # bounds the relative rounding error of a product of samples
@@ -218,6 +219,12 @@ def is_derived(received: Sample, returned: Sample) -> bool:
     """Return whether an array is much nearer to the received one than to zero."""
     to_own, to_zero = _measure_distances(received, returned)
     return _NEARER * to_own <= to_zero
+
+
+def is_steady(received: Sample, returned: Sample) -> bool:
+    """Return whether an array has changed by a small fraction of its size."""
+    to_own, to_zero = _measure_distances(received, returned)
+    return _FAR_NEARER * to_own < to_zero
 
 
 def is_related(received: Sample, returned: Sample | None) -> bool:

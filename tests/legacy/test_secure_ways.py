@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 
 from fl_lowrank.plan.causes import Cause
 from tests.support.legacy_secure import (
@@ -96,3 +97,26 @@ def test_a_small_model_in_float64_has_the_full_width():
     assert ours.list_ways(2) == ["full", "full"]
     assert Cause.SECURE_FLOAT64 in ours.list_causes("up", "0")
     assert ours.measure_error(2) < EXACT
+
+
+class AddingNoise(Recording):
+    """Adds noise to the mean of the second round."""
+
+    def aggregate_fit(self, server_round, results, failures):
+        mean, metrics = super().aggregate_fit(server_round, results, failures)
+        rng, scale = np.random.default_rng(0), 1e-3 * (server_round == 2)
+        noisy = [
+            x + scale * rng.standard_normal(x.shape, np.float32)
+            for x in parameters_to_ndarrays(mean)
+        ]
+        return ndarrays_to_parameters(noisy), metrics
+
+
+@pytest.mark.ci
+def test_a_strategy_that_has_once_changed_the_mean_gets_no_window(tmp_path):
+    """A second request would tell the clients about the sum before its noise."""
+    path = tmp_path / "run"
+    first = federate(num_rounds=4, inner=AddingNoise(create_model()), checkpoint=path)
+    assert [first.list_ways(r)[0] for r in (2, 3, 4)] == ["window", "full", "full"]
+    resumed = federate(num_rounds=7, inner=AddingNoise(create_model()), resume=path)
+    assert resumed.list_ways(7) == ["full", "full"]

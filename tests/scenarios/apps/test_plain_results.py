@@ -202,3 +202,15 @@ def test_a_single_strict_client_of_the_legacy_api_gets_exact_models():
 
     Tolerant([draw(0)], fit, num_rounds=7).run("legacy", {})
     assert trained == [3, 4, 5, 6]
+
+
+@pytest.mark.ci
+def test_the_savings_return_after_two_separate_failures_of_all_clients():
+    def step(model, client, round_):
+        if round_ in {1, 7}:
+            raise ValueError("the data are being updated")
+        return take_step(model, client, round_)
+
+    ledger = Federation(train=step).run(20).ledger
+    calm = Federation().run(20).ledger
+    assert ledger.round(20)["bytes_down"] < 1.5 * calm.round(20)["bytes_down"]

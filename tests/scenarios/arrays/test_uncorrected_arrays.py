@@ -75,3 +75,18 @@ def test_the_errors_of_variates_do_not_add_up(stop, tmp_path):
     errors = [run.received[r + 1, 0]["c"] - run.models[r]["c"] for r in range(1, 16)]
     largest = max(map(np.linalg.norm, errors))
     assert 0.0 < np.linalg.norm(sum(errors)) < 1.2 * largest
+
+
+@pytest.mark.ci
+def test_a_second_tower_of_zeros_is_trained_as_precisely_as_the_first():
+    """It looks like the control variates of the first."""
+
+    def approach(model, client, round_):
+        aims = {n: draw(ord(n)) + 0.3 * draw(ord(n), 1 + client) for n in model}
+        return {n: x + 0.2 * (aims[n] - x) for n, x in model.items()}
+
+    zeros = dict.fromkeys("ab", np.zeros_like(draw(0)))
+    final = Federation(zeros, approach, base=Overriding).run(30).models[-1]
+    for name, x in final.items():
+        optimum = draw(ord(name)) + 0.1 * draw(ord(name), 1) + 0.2 * draw(ord(name), 2)
+        assert np.linalg.norm(x - optimum) < 0.003 * np.linalg.norm(optimum)

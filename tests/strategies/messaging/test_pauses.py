@@ -58,8 +58,8 @@ def trace_stages(failing_rounds, *lengths, path=None, is_harmed=False):
         pytest.param({4, 6, 7, 8, 11}, "0000101110010", id="an outage resets it"),
         pytest.param({4, 15}, "000010000000000110", id="nine good rounds"),
         pytest.param({4, 16}, "000010000000000010", id="ten good rounds"),
-        pytest.param({2}, "001111100", id="one try if it has never worked"),
-        pytest.param({2, 8}, "00111110111111111111", id="and no other"),
+        pytest.param({2}, "001111100", id="longer if it has never worked"),
+        pytest.param({2, 8}, "00111110111111111100", id="and doubles too"),
         pytest.param({4}, "000010", id="unless no rollback has helped"),
     ],
 )

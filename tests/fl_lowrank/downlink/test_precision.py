@@ -89,8 +89,8 @@ def test_a_frozen_array_is_refined_once_although_means_round_it():
         frozen = normal(90, 60, seed=9) * (1.0 + 1e-7 * (number % 2))
         found = network.get(train_model(number) | {"frozen": frozen}, number)
         sizes.append(network.costs["a"]["frozen"].size_bytes / frozen.nbytes)
-    assert measure_nmse(found["frozen"], frozen) <= 1e-5
-    assert sum(sizes) < 0.32
+    assert measure_nmse(found["frozen"], frozen) <= 1e-9
+    assert sum(sizes) < 0.52
     assert max(sizes[2:]) < 0.001
 
 

@@ -50,8 +50,8 @@ def run_round(state: ServerFeedbackState, lost: str = "", **messages: float) -> 
 
 def test_an_update_counts_by_its_examples_in_model_units():
     state = create_server_state(EF(), None, None)
-    update = StagedUpdate("a", 1, weight=5.0, num_examples=30.0, unit=0.5, scale=0.25)
-    assert state.compute_factor(update) == 30 * 0.5 * 0.25 / 5
+    update = StagedUpdate("a", 1, weight=5.0, num_examples=30.0, unit=0.5)
+    assert state.compute_factor(update) == 30 * 0.5 / 5
     assert state.compute_factor(StagedUpdate("a", 1, weight=1.0)) == 1
 
 

@@ -194,7 +194,7 @@ def test_equal_unchanged_arrays_are_not_derived_from_each_other() -> None:
 
 @pytest.mark.parametrize("share", [1.0, 0.5, 0.01])
 @pytest.mark.parametrize("is_added", [False, True])
-def test_scaffold_replies_are_deltas_unless_added_to_the_variate(
+def test_variates_arrive_as_they_stand_unless_they_hardly_change(
     share: float, is_added: bool
 ) -> None:
     x, variate, step = np.random.default_rng(0).normal(size=(3, 20, 30))
@@ -202,8 +202,9 @@ def test_scaffold_replies_are_deltas_unless_added_to_the_variate(
     sent = {"w": 10 * x, "c": variate}
     trained = {"w": 10 * x - step, "c": variate + change if is_added else change}
     arrays = TrainedArrays(sent, sent, trained, sent.keys())
-    planner = UplinkPlanner(arrays, UplinkSettings(Patterns(), allows_deltas=True), {})
-    assert planner.is_delta("c") != is_added
+    settings = UplinkSettings(Patterns(), allows_deltas=True, shows_variates=True)
+    is_steady = is_added and share == 0.01
+    assert UplinkPlanner(arrays, settings, {}).is_delta("c") != is_steady
 
 
 def test_the_deltas_of_tied_weights_are_no_new_variates() -> None:

@@ -10,13 +10,18 @@ from fl_lowrank.runtime.extras import format_install_command
 from fl_lowrank.runtime.lazy_names import build_dir, import_on_use
 
 if TYPE_CHECKING:
+    from .report.rows import load_results
     from .storage.trained_model import load_model
 else:
     __getattr__ = import_on_use(
-        __name__, {"load_model": ".storage.trained_model:load_model"}
+        __name__,
+        {
+            "load_model": ".storage.trained_model:load_model",
+            "load_results": ".report.rows:load_results",
+        },
     )
 
-__all__ = ["load_model"]
+__all__ = ["load_model", "load_results"]
 __dir__ = build_dir(__name__)
 
 if __name__ == "simulations":  # the folder's name in a clone means the same package

@@ -41,7 +41,9 @@ def start(argv: Sequence[str]) -> int:
         print(f"Error: {error}", file=sys.stderr)
         return 1
     if not {"-h", "--help"} & set(argv):  # the imports take seconds
-        print("Loading PyTorch and Flower.", flush=True)
+        is_table = any(word.startswith("--format") for word in argv)  # for a file
+        stream = sys.stderr if is_table else sys.stdout
+        print("Loading PyTorch and Flower.", file=stream, flush=True)
     return main(argv)
 
 

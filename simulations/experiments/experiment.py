@@ -11,6 +11,7 @@ from ..common.command import check_overrides
 from ..config import SOURCE_KEYS, Settings, default_run_config
 from ..settings.sources import make_absolute
 from ..storage.results import folder_name, uplink_label
+from .sizes import SizedUplink
 
 #: By the key of a learning rate: the key and the value that select Adam.
 ADAM_CHOICES = {"server-lr": ("strategy", "fedadam"), "lr": ("optimizer", "adamw")}
@@ -30,6 +31,8 @@ class Run:
         Name of the setting in tables and figures.
     rate_notes : Mapping[str, str]
         A line for each learning rate that was chosen for the run, by the rate's key.
+    sized_uplink : SizedUplink, optional
+        What the uplink is fitted to. Until then, `settings` has the default uplink.
     """
 
     name: str
@@ -37,6 +40,7 @@ class Run:
     num_clients: int
     settings: Settings
     rate_notes: Mapping[str, str] = field(default_factory=dict, hash=False)
+    sized_uplink: SizedUplink | None = None
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -143,9 +147,11 @@ class Experiment:
                 if config[key] == adam and rate not in named:
                     config[rate] = self.adam_rates[rate]
                     notes[rate] = f"Using --{rate} {config[rate]:g} for {adam}."
+            if sized := SizedUplink.parse(config["uplink"]):
+                config["uplink"] = AUTO
             settings = Settings.from_run_config(config | sources)
             run = f"{folders[setting]}/seed-{settings.seed}"
-            found.append(Run(run, setting, clients, settings, notes))
+            found.append(Run(run, setting, clients, settings, notes, sized))
         return found
 
     def select_note(self, runs: Iterable[Run]) -> str:

@@ -35,6 +35,7 @@ class RowLabels:
         by_row = {run.setting: run for run in runs}
         self._folders = {row: run.row_folder for row, run in by_row.items()}
         self._rows = {folder: row for row, folder in self._folders.items()}
+        self._fitted = {row for row, run in by_row.items() if run.sized_uplink}
         self._current = {row: _list_named_calls(run) for row, run in by_row.items()}
         self._given = {row: self._list_given_arguments(row) for row in by_row}
 
@@ -59,7 +60,7 @@ class RowLabels:
 
     def _read_calls(self, row: str) -> list[list[CompressorCall] | None]:
         """Return the compressors of each run of a row, as `RunFolder.read_calls`."""
-        if "(" not in row:  # the row is not named by a spec string
+        if "(" not in row or row in self._fitted:  # no spec string names the row
             return []
         paths = (self._root / self._folders[row]).glob("seed-*")
         folders = [x for x in map(RunFolder, paths) if x.read_config() is not None]
@@ -90,6 +91,8 @@ class RowLabels:
 
 def _list_named_calls(run: Run) -> list[CompressorCall]:
     """Return the compressors of the spec strings in the name of a run's row."""
+    if run.sized_uplink:
+        return []
     specs = {"uplink": run.settings.uplink, "downlink": run.settings.downlink}
     return list_calls({key: spec for key, spec in specs.items() if spec in run.setting})
 

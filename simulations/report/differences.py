@@ -1,4 +1,4 @@
-"""Each setting's difference to uncompressed training, paired by seed.
+"""Each setting's difference to a baseline, paired by seed.
 
 Runs with one seed share their partition, initial model and sampled clients. Their
 difference therefore varies much less than the accuracy does between seeds.
@@ -6,10 +6,16 @@ difference therefore varies much less than the accuracy does between seeds.
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 
 from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.errors import CompressionError
+from fl_lowrank.parsing.templates import parse_template
 
+from ..config import Settings
+from ..errors import SimulationError
+from ..experiments.labels import split_label
 from ..storage.results import DURATION_SETTINGS, changed_settings, stored_settings
 from .baseline import COMPRESSION_SETTINGS
 from .summary import IDENTITY, Summary
@@ -33,16 +39,74 @@ class Difference:
             return None
         return compute_standard_error(self.by_seed)
 
+    @property
+    def interval(self) -> tuple[float, float] | None:
+        """The 95% confidence interval of the mean by Student's t, if it has one."""
+        from scipy.special import stdtrit  # slow to import
+
+        if self.standard_error is None:
+            return None
+        margin = float(stdtrit(len(self.by_seed) - 1, 0.975)) * self.standard_error
+        return self.mean - margin, self.mean + margin
+
+
+def choose_baseline(summaries: Sequence[Summary], name: str) -> list[Summary]:
+    """Mark the rows that ``--baseline`` names, by their name, method or uplink."""
+    spellings = {name}
+    with suppress(SimulationError):
+        spellings.add(Settings.converted("uplink", name))
+    with suppress(CompressionError):
+        spellings.add(str(parse_template(name)))
+    for list_names in (
+        lambda row: (row.name, row.label),
+        lambda row: (row.fit.method, row.method_name) if row.fit else (),
+        lambda row: (split_label(row.label)[0], row.settings.get("uplink")),
+    ):
+        chosen = [bool(name and spellings & {*list_names(row)}) for row in summaries]
+        if any(chosen):
+            pairs = zip(summaries, chosen, strict=True)
+            return [replace(row, chosen_as=name) if x else row for row, x in pairs]
+    methods = dict.fromkeys(row.fit.method for row in summaries if row.fit)
+    choices = "; ".join([*methods, *(row.name for row in summaries)])
+    raise SimulationError(
+        f"--baseline: no row is called {name!r}; choose from {choices}."
+    )
+
 
 def find_baseline(summary: Summary, summaries: Sequence[Summary]) -> Summary | None:
-    """Return the row with the uplink ``identity()`` that a row is compared with.
+    """Return the row that a row is compared with: a chosen one, or ``identity()``.
 
-    Of several such rows, only those count that differ in nothing but compression.
+    Of several such rows, only those count that differ in nothing but compression. A
+    method with several sizes is compared at the row's size.
     """
-    candidates = [s for s in summaries if s.settings.get("uplink") == IDENTITY]
+    candidates = _list_baselines(summaries)
     if len(candidates) > 1:
+        if summary.chosen_as:
+            return summary
         candidates = [s for s in candidates if _trains_alike(s, summary)]
-    return max(candidates, key=lambda s: s.is_uncompressed, default=None)
+        size = summary.fit.target if summary.fit else None
+        candidates = [s for s in candidates if s.fit is None or s.fit.target == size]
+    variant = split_label(summary.label)[1]
+    return max(
+        candidates,
+        key=lambda s: (
+            split_label(s.label)[1] == variant if s.chosen_as else s.is_uncompressed
+        ),
+        default=None,
+    )
+
+
+def name_baseline(summaries: Sequence[Summary]) -> str:
+    """Return what the headers call the rows of `find_baseline`, which must exist."""
+    first, *others = _list_baselines(summaries)
+    if not others and (first.renamed_from or first.chosen_as):
+        return first.name
+    return first.method_name or first.chosen_as or IDENTITY
+
+
+def _list_baselines(summaries: Sequence[Summary]) -> list[Summary]:
+    chosen = [s for s in summaries if s.chosen_as]
+    return chosen or [s for s in summaries if s.settings.get("uplink") == IDENTITY]
 
 
 def _trains_alike(baseline: Summary, row: Summary) -> bool:

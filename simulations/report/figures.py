@@ -18,7 +18,7 @@ from fl_lowrank.compare.drawing import (
 
 from .summary import METRIC_NAMES, Summary, choose_metrics
 from .task_line import describe_rows
-from .traffic_figure import DPI, plot_traffic
+from .traffic_figure import BOTH_DIRECTIONS, DPI, plot_traffic
 
 _FEW_HOURS = 3.0  # runs up to this length are plotted in minutes
 
@@ -53,7 +53,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             (by_time, factor * summary.hours, at > 0),
         ):
             curves[summary.name] = _average_seeds(x[shown], by_seed[:, shown])
-    ylabel = _name_axis(metric) + _describe_bands(summaries)
+    ylabel = name_axis(metric) + _describe_bands(summaries)
     panels = [
         Panel("Round", ylabel, rounds),
         Panel("Round (second half of the run)", ylabel, at_end),
@@ -69,15 +69,20 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
     draw_panels(path, panels, colors=colors, task=task, with_pdf=True)
 
 
-def write_traffic(path: Path, summaries: Sequence[Summary]) -> None:
+def write_traffic(
+    path: Path, summaries: Sequence[Summary], *, uplink_only: bool = False
+) -> None:
     """Save the figure for a paper, also as a PDF; language models show their loss."""
     metric = choose_metrics(summaries)[0]
     curves = {}
     for summary in summaries:
         shown = summary.evaluated_rounds > 0
         by_seed = _read_quality(summary, metric)[:, shown]
-        curves[summary.name] = _average_seeds(summary.megabytes_sent[shown], by_seed)
-    figure = plot_traffic(curves, _name_axis(metric), _choose_colors(summaries))
+        sent = summary.megabytes_sent_up if uplink_only else summary.megabytes_sent
+        curves[summary.name] = _average_seeds(sent[shown], by_seed)
+    xlabel = "Uplink traffic (MB, log scale)" if uplink_only else BOTH_DIRECTIONS
+    colors = _choose_colors(summaries)
+    figure = plot_traffic(curves, name_axis(metric), colors, xlabel=xlabel)
     save_figure(figure, path, DPI, with_pdf=True)
 
 
@@ -100,7 +105,7 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
     panels = [
         Panel(
             "Simulated time (minutes)" if has_clock else "Round",
-            _name_axis("accuracy") + _describe_bands(summaries),
+            name_axis("accuracy") + _describe_bands(summaries),
             by_time,
         ),
         Panel("Uplink + downlink traffic (MB)", "", by_bytes),
@@ -123,7 +128,8 @@ def _read_quality(summary: Summary, metric: str) -> NDArray[np.float64]:
     return (1 if metric == "loss" else 100) * summary.read_evaluations(metric)
 
 
-def _name_axis(metric: str) -> str:
+def name_axis(metric: str) -> str:
+    """Return the label of a metric's axis, with its unit."""
     return METRIC_NAMES[metric] + ("" if metric == "loss" else " (%)")
 
 

@@ -3,9 +3,10 @@
 ``fl-lowrank simulate report runs/NAME`` regenerates them.
 """
 
-import math
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
@@ -20,15 +21,18 @@ from ..common.console import create_console
 from ..errors import SimulationError
 from ..storage.results import LIMITED
 from .array_report import array_table
-from .baseline import SOURCE, baseline_of
-from .differences import Difference, find_baseline, subtract_baseline
+from .baseline import SOURCE
+from .differences import Difference, find_baseline, name_baseline, subtract_baseline
+from .equal_bytes import describe_misses, tabulate_sizes, write_sizes_figure
 from .figures import write_figure, write_picture, write_traffic
 from .graph_report import draw, graph_table
 from .limits_figure import write_limits_figure
 from .notes import notes
 from .overhead import estimate_network_ratio
-from .own_names import rename_rows
+from .paper_table import FORMATS
 from .partition_figure import write_partition_figure
+from .protocol import describe_protocol
+from .rows import LEVEL, Rows, build_graph_error, choose_target, read_rows
 from .spreadsheet import list_graph_rows, list_rows, write_csv
 from .summary import (
     BALANCED,
@@ -36,14 +40,11 @@ from .summary import (
     METRIC_NAMES,
     Summary,
     choose_metrics,
-    read_summaries,
 )
 from .tables import ResultTable, format_accuracy, format_megabytes
 from .tradeoff import write_tradeoff
 from .unlike_runs import describe_unlike_runs
 
-_LEVEL = 0.9
-_LEVEL_STEP = 0.05
 #: Downlink settings that row labels omit: uncompressed, and the default.
 _UNNAMED = IDENTITY, AUTO
 
@@ -51,10 +52,11 @@ _UNNAMED = IDENTITY, AUTO
 def write_report(
     root: Path,
     console: Console,
-    level: float = _LEVEL,
+    level: float = LEVEL,
     *,
     arrays: bool = False,
     picture: Path | None = None,
+    baseline: str | None = None,
 ) -> None:
     """Print the tables of an experiment, and save them and its plots in its folder.
 
@@ -62,36 +64,30 @@ def write_report(
     If no setting does, the target follows from the best one.
     `arrays` adds a table of the bytes of each array in a client's message.
     `picture` is a further file, for the overview of `write_picture`.
+    `baseline` names the row to which the paired differences refer.
     """
-    summaries = read_summaries(root)
-    if not summaries:
-        raise SimulationError(
-            f"{root} holds no run with an evaluated round; expected a results folder "
-            "of fl-lowrank simulate."
-        )
-    has_graph = any(summary.graph for summary in summaries)
-    if has_graph and not all(summary.graph for summary in summaries):
-        raise SimulationError(
-            f"{root} holds both federated and decentralised runs; pass a folder "
-            "with one kind only."
-        )
-    if has_graph and picture is not None:
-        raise SimulationError(
-            f"--picture needs runs with a server, but {root} holds decentralised runs; "
-            "omit the flag, and see curves.png in that folder."
-        )
-    baseline = None if has_graph else baseline_of(summaries)
-    rows, warning = rename_rows(root, [*summaries, baseline] if baseline else summaries)
-    summaries = rows[: len(summaries)]
-    if has_graph:
-        _report_decentralised(root, console, summaries)
+    rows = read_rows(root, baseline)
+    if rows.has_graph:
+        if picture is not None:
+            raise build_graph_error(root, "--picture", "curves.png")
+        _report_decentralised(root, console, rows.own)
     else:
-        baseline = rows[-1] if baseline else None
-        _report_federated(root, console, summaries, baseline, level, arrays=arrays)
+        _report_federated(root, console, rows, level, arrays=arrays)
     if picture is not None:
-        write_picture(picture, summaries)
-    if warning:
-        console.print(Text(warning), soft_wrap=True)
+        write_picture(picture, rows.own)
+    if rows.warning:
+        console.print(Text(rows.warning), soft_wrap=True)
+
+
+def print_table(root: Path, form: str, baseline: str | None = None) -> None:
+    """Print the table for a paper, and to standard error what its readers must know."""
+    rows = read_rows(root, baseline)
+    if rows.has_graph:
+        raise build_graph_error(root, "--format", "summary.csv")
+    print(FORMATS[form](rows.all), end="")
+    for note in *_list_notes(root, rows), rows.warning:
+        if note:
+            print(note, file=sys.stderr)
 
 
 def _report_decentralised(
@@ -107,44 +103,60 @@ def _report_decentralised(
 
 
 def _report_federated(
-    root: Path,
-    console: Console,
-    summaries: Sequence[Summary],
-    baseline: Summary | None,
-    level: float,
-    *,
-    arrays: bool,
+    root: Path, console: Console, found: Rows, level: float, *, arrays: bool
 ) -> None:
-    rows = [*summaries, baseline] if baseline else summaries
-    target = _choose_target(rows, level)
+    rows = found.all
+    target = choose_target(rows, level)
     tables = _training_table(rows, target), _balanced_table(rows), _limited_table(rows)
-    for table in filter(None, (*tables, _paired_table(rows))):
+    for table in filter(None, (*tables, _paired_table(rows), tabulate_sizes(rows))):
         console.print(table)
         console.print()
     console.print(_communication_table(rows))
-    for note in [*notes(rows), *([f"{baseline.name}: {SOURCE}"] if baseline else [])]:
+    for note in _list_notes(root, found):
         console.print(Text(note))
-    for summary in summaries if arrays else ():
+    for summary in found.own if arrays else ():
         console.print()
         console.print(array_table(summary))
     with _skip_locked_file(console):
         write_csv(root / "summary.csv", list_rows(rows, target))
+    _write_figures(root, console, found)
+    if protocol := describe_protocol(found.own):
+        console.print(Text(f"\nProtocol: {protocol}"))
+        with _skip_locked_file(console):
+            (root / "protocol.txt").write_text(f"{protocol}\n", "utf-8", "replace")
+    if len(found.own) == 1:
+        conclusion = _conclusion(found.own[0], found.stored)
+        console.print(f"\n{conclusion}", soft_wrap=True)
+
+
+def _list_notes(root: Path, rows: Rows) -> Iterator[str]:
+    yield from describe_misses(root, rows.own)
+    yield from notes(rows.all)
+    if rows.stored:
+        yield f"{rows.stored.name}: {SOURCE}"
+
+
+def _write_figures(root: Path, console: Console, found: Rows) -> None:
+    # The figures show uncompressed training as the baseline, whichever row was chosen.
+    rows = [replace(row, chosen_as="") for row in found.all]
     with _skip_locked_file(console):
         write_figure(root / "plot.png", rows)
     with _skip_locked_file(console):
         write_traffic(root / "traffic.png", rows)
     with _skip_locked_file(console):
-        write_partition_figure(root / "partition.png", summaries)
+        write_traffic(root / "uplink.png", rows, uplink_only=True)
+    with _skip_locked_file(console):
+        write_partition_figure(root / "partition.png", found.own)
     with _skip_locked_file(console):
         if paths := write_tradeoff(root, rows):
             names = ", ".join(path.name for path in paths)
             console.print(Text(f"The differences against the uplink's bytes: {names}."))
     with _skip_locked_file(console):
+        if write_sizes_figure(root / "equal-bytes.png", rows):
+            console.print(Text("The results against the size: equal-bytes.pdf."))
+    with _skip_locked_file(console):
         if write_limits_figure(root / "limits.png", rows):
             console.print(Text("The results against the byte limit: limits.png."))
-    if len(summaries) == 1:
-        conclusion = _conclusion(summaries[0], baseline)
-        console.print(f"\n{conclusion}", soft_wrap=True)
 
 
 @contextmanager
@@ -194,14 +206,6 @@ def _short_megabytes(size_bytes: float) -> str:
     if size < 1:
         return f"{format_megabytes(size_bytes)} MB"
     return f"{size:.{0 if size >= 10 else 1}f} MB"
-
-
-def _choose_target(summaries: Sequence[Summary], level: float) -> float:
-    """Return ``level``, or else the last multiple of 5% below the best accuracy."""
-    if any(s.first_round_reaching(level) is not None for s in summaries):
-        return level
-    best = max(summary.last_accuracy for summary in summaries)
-    return math.floor(best / _LEVEL_STEP) * _LEVEL_STEP
 
 
 def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
@@ -281,7 +285,7 @@ def _limited_table(summaries: Sequence[Summary]) -> ResultTable | None:
 
 
 def _paired_table(summaries: Sequence[Summary]) -> ResultTable | None:
-    """Tabulate each row's difference to the row with ``identity()``, if one exists."""
+    """Tabulate each row's difference to its baseline, if one exists."""
     metrics = choose_metrics(summaries)
     rows = [
         (summary, [subtract_baseline(summary, summaries, key) for key in metrics])
@@ -298,18 +302,12 @@ def _paired_table(summaries: Sequence[Summary]) -> ResultTable | None:
         caption += "\n-: no baseline has these settings, seeds and rounds."
     unit, digits = ("", 4) if metrics == ["loss"] else ("\n(points)", 2)
     headers = [*(METRIC_NAMES[key] + unit for key in metrics), "Paired seeds"]
-    title = f"Difference to {_name_baseline(summaries)}"
+    title = f"Difference to {name_baseline(summaries)}"
     table = ResultTable(headers, caption, title=title)
     for (summary, found), count in zip(rows, counts, strict=True):
         cells = (_format_difference(difference, digits) for difference in found)
         table.add_row(_label(summary), *cells, str(count))
     return table
-
-
-def _name_baseline(summaries: Sequence[Summary]) -> str:
-    """Return the user's name for the only row with ``identity()``, or that spec."""
-    first, *others = (s for s in summaries if s.settings.get("uplink") == IDENTITY)
-    return first.name if first.renamed_from and not others else IDENTITY
 
 
 def _format_difference(difference: Difference | None, digits: int) -> str:
@@ -405,7 +403,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--level",
         type=command.parse_float,
-        default=_LEVEL,
+        default=LEVEL,
         help="target accuracy, from 0 to 1, such as 0.85 for 85%%: the table shows the "
         "first round that reaches it; if no run does, a lower one is used (default: "
         "%(default)s)",
@@ -415,7 +413,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         action="store_true",
         help="also show how many bytes each array takes in a client's message",
     )
-
+    parser.add_argument(
+        "--baseline",
+        metavar="ROW",
+        help="the row to which the paired differences refer (default: identity()); a "
+        "method of --uplink-bytes, such as topk(fraction=?), is compared at each size",
+    )
+    parser.add_argument(
+        "--format",
+        type=command.one_of(tuple(FORMATS)),
+        choices=tuple(FORMATS),
+        help="print only one table for a paper, and change no file",
+    )
     parser.add_argument(
         "--picture",
         type=Path,
@@ -424,12 +433,20 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     def report() -> None:
         found = parser.parse_args(command.normalize_flags(argv))
+        if found.format:
+            if found.arrays or found.picture:
+                raise SimulationError(
+                    "--format prints one table; omit --arrays and --picture."
+                )
+            print_table(found.root, found.format, found.baseline)
+            return
         write_report(
             found.root,
             create_console(),
             found.level,
             arrays=found.arrays,
             picture=found.picture,
+            baseline=found.baseline,
         )
 
     return run_command(report)

@@ -2,7 +2,7 @@
 
 import json
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,21 +23,26 @@ def rename_rows(root: Path, rows: Sequence[Summary]) -> tuple[list[Summary], str
     path, labels = root / LABELS_FILE, [row.label for row in rows]
     try:
         names = _read_names(path, labels[0])
-        _check_distinct(names, labels)
+        renamed = [_rename_row(row, names) for row in rows]
+        _check_distinct(renamed)
     except SimulationError as error:
         return list(rows), f"Warning: {path} is ignored: {error}"
-    renamed = [
-        replace(row, name=names[row.label], renamed_from=row.label)
-        if row.label in names
-        else row
-        for row in rows
-    ]
-    if unknown := [label for label in names if label not in labels]:
+    known = {*labels, *(row.fit.method for row in rows if row.fit)}
+    if unknown := [label for label in names if label not in known]:
         return renamed, (
             f"Warning: no row has the label {' or '.join(map(_quote, unknown))} of "
             f"{path}. The rows' labels are {', '.join(map(_quote, labels))}."
         )
     return renamed, ""
+
+
+def _rename_row(row: Summary, names: Mapping[str, str]) -> Summary:
+    """Apply a row's own name, or else that of its fitted method."""
+    name = names.get(row.label)
+    if row.fit is not None and row.fit.method in names:
+        row = replace(row, method_name=(method := names[row.fit.method]))
+        name = name or row.label.replace(str(row.settings.get("uplink")), method, 1)
+    return row if name is None else replace(row, name=name, renamed_from=row.label)
 
 
 def _read_names(path: Path, example: str) -> dict[str, str]:
@@ -74,11 +79,10 @@ def _is_name(name: object) -> bool:
     )
 
 
-def _check_distinct(names: dict[str, str], labels: Sequence[str]) -> None:
+def _check_distinct(rows: Sequence[Summary]) -> None:
     """Refuse one name for two rows, which no table or legend could tell apart."""
     owners: dict[str, str] = {}
-    for label in labels:
-        name = names.get(label, label)
+    for label, name in ((row.label, row.name) for row in rows):
         if owners.setdefault(name, label) != label:
             raise SimulationError(
                 f"the rows {_quote(owners[name])} and {_quote(label)} would both be "

@@ -3,6 +3,7 @@
 import csv
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TextIO
 
 from .differences import find_baseline, subtract_baseline
 from .graph_report import MEASURED
@@ -26,6 +27,7 @@ def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
         | _describe_costs(summary, target)
         | {"final_accuracy": float(summary.accuracy[-1])}
         | {"total_ratio_with_overhead": estimate_network_ratio(summary) or None}
+        | _describe_size(summary)
         for summary in summaries
     ]
 
@@ -42,10 +44,15 @@ def list_graph_rows(summaries: Sequence[Summary]) -> list[Row]:
 def write_csv(path: Path, rows: Sequence[Row]) -> None:
     """Write rows with equal keys, so that a spreadsheet reads no text as a formula."""
     with path.open("w", encoding="utf-8", errors="replace", newline="") as file:
-        # Without quotes, some spreadsheets would start a new cell at a semicolon.
-        writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC)
-        writer.writerow(rows[0])
-        writer.writerows(map(_escape_formula, row.values()) for row in rows)
+        write_rows(file, rows)
+
+
+def write_rows(file: TextIO, rows: Sequence[Row], line_end: str = "\r\n") -> None:
+    """Write the lines of `write_csv` into a stream."""
+    # Without quotes, some spreadsheets would start a new cell at a semicolon.
+    writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC, lineterminator=line_end)
+    writer.writerow(rows[0])
+    writer.writerows(map(_escape_formula, row.values()) for row in rows)
 
 
 def _escape_formula(value: str | float | None) -> str | float | None:
@@ -63,14 +70,20 @@ def _describe_quality(summary: Summary, summaries: Sequence[Summary]) -> Row:
     baseline = find_baseline(summary, summaries)
     row: Row = {"baseline": baseline.label if baseline else None}
     for metric in ("accuracy", BALANCED, "loss"):
-        is_known = summary.has_metric(metric)
-        row[metric] = float(summary.read_results(metric).mean()) if is_known else None
-        row[f"{metric}_std"] = summary.compute_deviation(metric) if is_known else None
+        row[metric], row[f"{metric}_std"] = summary.describe_result(metric)
         difference = subtract_baseline(summary, summaries, metric)
         name = f"{metric}_difference" + ("" if metric == "loss" else "_points")
         row[name] = difference.mean if difference else None
         row[f"{name}_stderr"] = difference.standard_error if difference else None
     return row
+
+
+def _describe_size(summary: Summary) -> Row:
+    return {
+        "message_bytes": summary.message_bytes or None,
+        "target_bytes": summary.fit.target if summary.fit else None,
+        "method": summary.fit.method if summary.fit else None,
+    }
 
 
 def _describe_costs(summary: Summary, target: float) -> Row:

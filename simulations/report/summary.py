@@ -1,7 +1,7 @@
 """Accuracy, loss and traffic of each setting, read from the files of its runs."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ from fl_lowrank.defaults import AUTO
 
 from ..config import LIMIT_KEYS, NO_LIMIT
 from ..data import TEXTS
+from ..storage.fits import RowFit, read_fits
 from ..storage.results import (
     LIMITED,
     Round,
@@ -67,6 +68,12 @@ class Summary:
         For each run, the hashes of the user's files, by file and first round.
     renamed_from : str
         The row's label, if `name` is the user's own from labels.json; otherwise empty.
+    fit : RowFit, optional
+        What ``--uplink-bytes`` has fitted the row's uplink to.
+    method_name : str
+        The user's own name for the method of `fit`; empty for none.
+    chosen_as : str
+        The value of ``--baseline``, if that names this row; otherwise empty.
     """
 
     name: str
@@ -80,6 +87,9 @@ class Summary:
     label_counts: Sequence[Sequence[int]] = ()
     file_versions: Sequence[Mapping[str, Mapping[float, str]]] = ()
     renamed_from: str = ""
+    fit: RowFit | None = None
+    method_name: str = ""
+    chosen_as: str = ""
 
     @property
     def label(self) -> str:
@@ -191,6 +201,12 @@ class Summary:
         return self.total("bytes_up")
 
     @property
+    def message_bytes(self) -> float:
+        """Bytes of a client's mean update; 0 if the files do not count the replies."""
+        count = self.total("num_replies")
+        return self.bytes_up / count if count else 0.0
+
+    @property
     def bytes_down(self) -> float:
         """Downlink bytes of the training requests in one run."""
         return self.total("bytes_down")
@@ -295,6 +311,12 @@ class Summary:
         """Return the standard deviation of `read_results`; None for one seed."""
         return float(self.read_results(key).std(ddof=1)) if len(self.runs) > 1 else None
 
+    def describe_result(self, key: str) -> tuple[float | None, float | None]:
+        """Return the mean and the deviation of `read_results`, as far as known."""
+        if not self.has_metric(key):
+            return None, None
+        return float(self.read_results(key).mean()), self.compute_deviation(key)
+
     def _megabytes(self, key: str) -> NDArray[np.float64]:
         by_round = self._table(key).mean(axis=0).cumsum() / 1e6
         return by_round[self.evaluated_rounds]
@@ -341,10 +363,19 @@ def read_summaries(root: Path) -> Sequence[Summary]:
         place = order.index(name) if name in order else len(order)
         begun = (path.parent / "config.json").stat().st_mtime_ns if has_graph else 0
         ranks.setdefault(name, (place, begun))
+    fits = read_fits(root)
     return [
-        read_summary(names.get(name, name), groups[name])
+        _add_fit(read_summary(names.get(name, name), groups[name]), fits.get(name))
         for name in sorted(groups, key=lambda name: (ranks[name], name))
     ]
+
+
+def _add_fit(summary: Summary, fit: RowFit | None) -> Summary:
+    """Name a fitted row by its spec string, which repeats its runs."""
+    if fit is None:
+        return summary
+    name = summary.name.replace(f"{fit.method} for ", f"{fit.spec} for ", 1)
+    return replace(summary, name=name, fit=fit)
 
 
 def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:

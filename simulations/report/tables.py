@@ -78,3 +78,8 @@ def format_megabytes(size_bytes: float) -> str:
     if 0 < size < 1:
         digits -= math.floor(math.log10(size))
     return f"{size:.{digits}f}"
+
+
+def format_kilobytes(size_bytes: float) -> str:
+    """Format bytes as kilobytes, with at least three significant digits."""
+    return format_megabytes(1000 * size_bytes)

@@ -38,10 +38,10 @@ def _list_parts(
     settings: Mapping[str, Any], num_clients: int, seeds: Sequence[int]
 ) -> list[str]:
     return [
-        _remove_folders(settings.get("dataset", "")),
-        _remove_folders(settings.get("model", "")),
+        remove_folders(settings.get("dataset", "")),
+        remove_folders(settings.get("model", "")),
         format_count(num_clients, "client") if num_clients else "",
-        _describe_partition(settings),
+        describe_partition(settings),
         describe_seeds(seeds) if seeds else "",
     ]
 
@@ -52,12 +52,13 @@ def _join_parts(rows: Sequence[Sequence[str]]) -> str:
     return ", ".join(filter(None, parts))
 
 
-def _remove_folders(source: str) -> str:
+def remove_folders(source: str) -> str:
     """Keep private paths out of a figure; the run may be from another system."""
     return re.split(r"[/\\]", source)[-1]
 
 
-def _describe_partition(settings: Mapping[str, Any]) -> str:
+def describe_partition(settings: Mapping[str, Any]) -> str:
+    """Name a run config's partition, with its settings."""
     if "partition" not in settings:
         return ""
     name = settings["partition"]

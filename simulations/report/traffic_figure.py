@@ -1,6 +1,6 @@
-"""The figure for one column of a paper: accuracy against total traffic."""
+"""The figure for one column of a paper: accuracy against traffic."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from itertools import cycle
 from typing import TYPE_CHECKING
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 #: The width and height without the legend, in inches, for a page of two columns.
 _COLUMN_SIZE = (3.4, 2.3)
 DPI = 300
+BOTH_DIRECTIONS = "Uplink + downlink traffic (MB, log scale)"
 #: Font sizes, in points: of the axes' labels, and of the ticks and the legend.
 _LARGE, _SMALL = 8, 7
 #: More bands than this merge into one color.
@@ -33,20 +34,23 @@ def plot_traffic(
     ylabel: str,
     colors: Mapping[str, str],
     size: tuple[float, float] = _COLUMN_SIZE,
+    xlabel: str = BOTH_DIRECTIONS,
+    levels: Collection[str] = (),
 ) -> Figure:
-    """Plot curves against megabytes, in one panel without a title.
+    """Plot curves against bytes, in one panel without a title.
 
     The legend adds to the height in `size`, so that long names do not shrink the panel.
-    `colors` is as in `choose_styles`.
+    `colors` is as in `choose_styles`. The curves in `levels` get no markers.
     """
     if len(curves) > _MAX_BANDS:
         curves = {name: replace(curve, spread=None) for name, curve in curves.items()}
     looks = choose_styles(list(curves), colors)
     for look, dashes in zip(looks.values(), cycle(_DASHES)):
         look.update(linestyle=(0, dashes), linewidth=0.9, markersize=2.8)
+    for name in levels:
+        looks[name]["marker"] = ""
     figure, (axes,) = new_figure(1, 1, size)
     figure.set_dpi(DPI)
-    xlabel = "Uplink + downlink traffic (MB, log scale)"
     draw_panel(axes, Panel(xlabel, ylabel, curves, log="x"), looks, is_narrow=True)
     axes.tick_params(labelsize=_SMALL)
     for axis in axes.xaxis, axes.yaxis:

@@ -65,11 +65,16 @@ class RunQueue[AnyRun]:
     @cached_property
     def _archive(self) -> Path:
         """A new result folder for all runs that this command replaces."""
-        paths = (self.root / REPLACED_FOLDER / str(n) for n in itertools.count(1))
-        archive = next(path for path in paths if not path.exists())
-        if names := read_names(self.root):
-            write_names(archive, names)
-        return archive
+        return create_archive(self.root)
+
+
+def create_archive(root: Path) -> Path:
+    """Return a new result folder in replaced/, with the labels of the rows."""
+    paths = (root / REPLACED_FOLDER / str(n) for n in itertools.count(1))
+    archive = next(path for path in paths if not path.exists())
+    if names := read_names(root):
+        write_names(archive, names)
+    return archive
 
 
 @contextmanager

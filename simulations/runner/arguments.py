@@ -63,6 +63,11 @@ class Arguments(Listing):
         """Whether the command has ``--resume``."""
         return bool(self.command.found.resume)
 
+    def with_resume(self) -> Arguments:
+        """Return the arguments with ``--resume``, to continue in the same folder."""
+        found = argparse.Namespace(**vars(self.command.found) | {"resume": True})
+        return replace(self, command=replace(self.command, found=found))
+
 
 def read_arguments(argv: Sequence[str] | None = None) -> Arguments | Export:
     """Read the command line, which asks for runs or, with --write-app, for an app."""
@@ -156,6 +161,12 @@ def _check_engine(runs: Sequence[Run], engine: str) -> None:
             f"run config: a checkpoint belongs to one run, found {len(runs)} runs; "
             "select one setting and one seed, or omit checkpoint."
         )
+    for run in runs:
+        if run.sized_uplink and (run.settings.decentralised or run.settings.checkpoint):
+            raise SimulationError(
+                "--uplink-bytes works with neither --decentralised nor --checkpoint; "
+                "omit one of the flags."
+            )
     if any(run.settings.partition == LOCAL for run in runs):
         raise SimulationError(
             "run config: partition 'local' needs nodes with their own files, but all "
@@ -189,6 +200,7 @@ def _read_export(found: argparse.Namespace, runs: Sequence[Run], out: Path) -> E
         )
     for flag, value in (
         ("--resume", found.resume),
+        ("--uplink-bytes", found.uplink_bytes),
         ("--ray-address", found.ray_address),
         ("--client-speed", runs[0].settings.client_speed),
     ):

@@ -19,6 +19,7 @@ from ..errors import SimulationError
 from ..experiments import EXPERIMENTS
 from ..main import COMMANDS, PAPERS
 from ..settings.options import add_flags, given_flags
+from .sizes import read_template
 
 _ENGINES = ("flower", "loopback")
 _DESCRIPTION = """\
@@ -92,6 +93,15 @@ def build_parser() -> argparse.ArgumentParser:
         "--seeds",
         type=command.parse_int,
         help="number of seeds per setting, counting up from --seed",
+    )
+    parser.add_argument(
+        "--uplink-bytes",
+        action="append",
+        default=[],
+        metavar="SIZE",
+        help="size of a client's mean message, such as 2kB, or auto for the default's "
+        "size; a pilot run fits the ? of each --uplink to it, as in topk(fraction=?), "
+        "and --uplink auto needs no ?",
     )
     parser.add_argument(
         "--only",
@@ -207,6 +217,8 @@ def _settings(text: str) -> dict[str, Any]:
 def _converted(key: str, text: str) -> Any:
     if key == "uplink" and is_auto(text):
         return AUTO  # for the label; the settings hold the spec string
+    if key == "uplink" and (template := read_template(text)):
+        return template
     value = Settings.converted(key, text)
     # Flower runs the app in a different working directory.
     return str(Path(value).absolute()) if key == "checkpoint" and value else value

@@ -95,6 +95,8 @@ def label_run(run: Run, arguments: Arguments) -> None:
 def _is_alone(arguments: Arguments) -> bool:
     """Return whether there is only one run, which writes directly into the folder."""
     has_rows = any(arguments.root.glob("*/seed-*/config.json"))
+    # A fitted run may be repeated with another value, so it gets no checkpoint.
+    has_rows |= any(run.sized_uplink for run in arguments.available_runs)
     return len(arguments.all_runs) == 1 and not has_rows
 
 

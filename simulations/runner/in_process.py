@@ -1,9 +1,10 @@
 """Execute runs over the loopback grid: the same apps without Ray, in parallel."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from fl_lowrank.flower.internals import Mod
 from fl_lowrank.runtime.system import redirect_output
 
 from ..config import Settings
@@ -25,8 +26,20 @@ def list_slots(num_jobs: int, placement: Placement) -> list[str | None]:
     return (gpus * round(1 / placement.gpus_per_process))[:num_jobs]
 
 
+def run_in_process(run: Run, mods: Sequence[Mod] = ()) -> None:
+    """Execute one run over the loopback grid, with its output sent to its log."""
+    redirect_output(Path(run.settings.out) / LOG_NAME)
+    import torch
+
+    torch.set_num_threads(1)  # batches are small; other runs use the other cores
+    train_over_loopback(run.num_clients, run.settings, mods)
+
+
 def run_in_parallel(
-    queue: RunQueue[Run], on_round: Mapping[Path, OnRound], slots: Sequence[str | None]
+    queue: RunQueue[Run],
+    on_round: Mapping[Path, OnRound],
+    slots: Sequence[str | None],
+    execute: Callable[[Run], None] = run_in_process,
 ) -> None:
     """Execute runs over the loopback grid, each in a separate process.
 
@@ -36,7 +49,7 @@ def run_in_parallel(
     monitors = {folder: RunMonitor(folder, on_round[folder]) for folder in queue.runs}
     execute_runs(
         queue,
-        run_in_process,
+        execute,
         slots,
         preload=[f"fl_lowrank.simulations.{x}" for x in ("client_app", "server_app")],
         on_exit=partial(_check_exit, slots=slots),
@@ -44,27 +57,24 @@ def run_in_parallel(
     )
 
 
-def run_in_process(run: Run) -> None:
-    """Execute one run over the loopback grid, with its output sent to its log."""
-    redirect_output(Path(run.settings.out) / LOG_NAME)
-    import torch
+def train_over_loopback(
+    num_clients: int, settings: Settings, mods: Sequence[Mod] = ()
+) -> None:
+    """Train over the loopback grid, with server and clients in this process.
 
-    torch.set_num_threads(1)  # batches are small; other runs use the other cores
-    train_over_loopback(run.num_clients, run.settings)
-
-
-def train_over_loopback(num_clients: int, settings: Settings) -> None:
-    """Train over the loopback grid, with server and clients in this process."""
+    The clients get `mods` after their own.
+    """
     # Imported here, because the process that only monitors runs does not need them.
     from fl_lowrank.tools.testing import LoopbackGrid, TimedGrid
 
     from .. import client_app, server_app
     from .speeds import training_seconds
 
+    app = client_app.build_app(*mods) if mods else client_app.app
     config = settings.to_run_config()
     if settings.client_speed:
         grid: LoopbackGrid = TimedGrid(
-            client_app.app,
+            app,
             num_clients,
             seconds=training_seconds(settings, num_clients),
             up=settings.mbit_up,
@@ -72,7 +82,7 @@ def train_over_loopback(num_clients: int, settings: Settings) -> None:
             run_config=config,
         )
     else:
-        grid = LoopbackGrid(client_app.app, num_clients, run_config=config)
+        grid = LoopbackGrid(app, num_clients, run_config=config)
     server_app.run_federated(grid, settings)
 
 

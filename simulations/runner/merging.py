@@ -9,10 +9,12 @@ from fl_lowrank.defaults import AUTO
 from ..config import SOURCE_KEYS
 from ..errors import SimulationError
 from ..experiments import EXPERIMENTS
+from ..experiments.sizes import SizedUplink
 from ..settings.sources import make_absolute
 from .flags import match_experiment, read_num_clients
 from .parsing import Command
 from .request import Request, join_lists
+from .sizes import expand_uplinks
 
 _MAX_SEEDS = 1000
 
@@ -50,6 +52,11 @@ def merge_settings(
         given["seed"] = _list_seeds(first, found.seeds)
     experiment = EXPERIMENTS[stored.experiment]
     row_keys = {"seed"} if stored.num_runs > 1 else set()
+    earlier = stored.settings.get("uplink", [])
+    if uplinks := expand_uplinks(given.get("uplink", ()), found.uplink_bytes, earlier):
+        given["uplink"] = uplinks
+    if any(map(SizedUplink.parse, earlier)):
+        row_keys |= {"seed", "uplink"}
     if experiment.takes_uplinks:
         row_keys.add("uplink")
         if stored.only and not found.only:

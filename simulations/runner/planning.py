@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ..errors import SimulationError
 from ..storage.client_state import STATE_FOLDER
+from ..storage.fits import FITS_FILE
 from ..storage.locks import LOCK_PREFIX, Claims
 from ..storage.results import (
     LABELS_FILE,
@@ -27,7 +28,8 @@ _OUR_NAMES = (
     *(*RUN_FILES, NAMES_FILE, STATE_FOLDER, "superlink.log", "summary.csv"),
     *("plot.png", "plot.pdf", "partition.png", "tradeoff*.png", "tradeoff*.pdf"),
     *("curves.png", "curves.pdf", "graph-*.png", "traffic.pdf", "traffic.png"),
-    "limits.png",
+    *("limits.png", "uplink.png", "uplink.pdf", "equal-bytes.png", "equal-bytes.pdf"),
+    *(FITS_FILE, "protocol.txt"),
 )
 
 

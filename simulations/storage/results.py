@@ -19,7 +19,7 @@ import math
 import os
 import platform
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -362,6 +362,13 @@ class RunFolder:
             retry_while_in_use(partial(new.replace, self.path / name))
 
 
+def compute_message_bytes(runs: Iterable[Iterable[Round]]) -> float:
+    """Return the bytes of a client's mean training reply in some runs; 0 for none."""
+    entries = [entry for rounds in runs for entry in rounds]
+    count = sum(entry.get("num_replies", 0) for entry in entries)
+    return sum(x.get("bytes_up", 0) for x in entries) / count if count else 0.0
+
+
 def find_run_files(root: Path, name: str) -> list[Path]:
     """Return the files with a name below a folder, except those of replaced runs."""
     paths = []
@@ -409,6 +416,11 @@ def divides_classes(run_config: Mapping[str, Any]) -> bool:
 def discarded_samples(config: Mapping[str, Any]) -> bool:
     """Return whether a config.json's partition discarded samples, as before 0.17."""
     return divides_classes(config.get("run_config", {})) and _predates(config, 17)
+
+
+def predates_step_ahead(config: Mapping[str, Any]) -> bool:
+    """Return whether a config.json is from before release 0.6, with classic ``ef``."""
+    return _predates(config, 6)
 
 
 def predates_auto(config: Mapping[str, Any]) -> bool:

@@ -34,7 +34,7 @@ def test_names_reach_all_tables_and_figures_but_not_the_csv(tmp_path, figures):
     write_labels(tmp_path, {"exact": "FedAvg", "lossy": NAME})
     text, same_rows = report(tmp_path)
     assert same_rows == rows
-    assert text.count(NAME) == before.count("lossy") == 5  # four tables and a note
+    assert text.count(NAME) == before.count("lossy") == 6  # tables, note, protocol
     assert "Difference to FedAvg" in text
     assert "lossy" not in text
     for file in "plot.pdf", "traffic.pdf":

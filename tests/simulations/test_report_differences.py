@@ -137,7 +137,7 @@ def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
         more = {"size": (i + 1) * 500_000, "uplink": run.settings.uplink}
         write_row(tmp_path, run.setting, {0: 0.9 - i / 100}, counts=counts, **more)
     report(tmp_path)
-    stems = "plot", "traffic", "tradeoff"
+    stems = "plot", "traffic", "uplink", "tradeoff"
     assert set(figures) == {f"{x}.{suffix}" for x in stems for suffix in ("png", "pdf")}
     lines, names = figures["tradeoff.png"].axes[0].get_legend_handles_labels()
     metric = "balanced accuracy 45.0%" if counts else "test accuracy 90.0%"
@@ -162,4 +162,9 @@ def test_each_repeated_value_gets_a_tradeoff(experiment, stems, tmp_path, figure
     for run in EXPERIMENTS[experiment].comparing({"lr": [0.1, 0.2]}).runs({}, None):
         write_row(tmp_path, run.setting, {0: 0.5}, **run.settings.to_run_config())
     report(tmp_path)
-    assert {Path(name).stem for name in figures} == {"plot", "traffic", *stems}
+    assert {Path(name).stem for name in figures} == {
+        "plot",
+        "traffic",
+        "uplink",
+        *stems,
+    }

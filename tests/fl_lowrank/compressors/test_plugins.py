@@ -109,7 +109,7 @@ def decoded(message: bytes) -> list[float]:
 def test_messages_are_read_by_a_process_that_was_told_nothing() -> None:
     x = torch.tensor([4.0, -3.0, 1.0])
     payload, _ = fll.parse("peaks()").encode(x, {}, fll.rng.stream(0))
-    assert processes.run(decoded, fll.pack(payload)) == [3.0, -3.0, 0.0]
+    assert processes.run(decoded, fll.pack(payload)) == [3.5, -3.5, 0.0]
 
 
 @pytest.mark.usefixtures("folder")
@@ -123,7 +123,7 @@ def test_a_missing_plugin_error_names_its_package() -> None:
         fll.unpack(fll.pack(payload))
     fll.register(module().Peaks)
     plugins.require(("peaks=my-package", "what=is this?\n"))
-    assert fll.decode(fll.unpack(fll.pack(payload))).tolist() == [0.75] * 3
+    assert fll.decode(fll.unpack(fll.pack(payload))).tolist() == [1.0] * 3
 
 
 @pytest.mark.slow

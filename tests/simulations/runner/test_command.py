@@ -170,6 +170,7 @@ def test_run_from_another_folder_writes_its_results(
         "partition.png",
         "plot.pdf",
         "plot.png",
+        "protocol.txt",
         "request.json",
         "rounds.jsonl",
         "run.ckpt",
@@ -178,6 +179,8 @@ def test_run_from_another_folder_writes_its_results(
         "time.json",
         "traffic.pdf",
         "traffic.png",
+        "uplink.pdf",
+        "uplink.png",
     }
     assert len(RunFolder(folder).read_rounds()) == 3
     assert not outcome.processes_left()

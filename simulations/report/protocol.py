@@ -1,0 +1,196 @@
+"""The protocol of an experiment, in sentences that a paper can quote."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from fl_lowrank import feedback
+from fl_lowrank.compare.figure_text import describe_seeds
+from fl_lowrank.compare.phrases import format_count
+from fl_lowrank.defaults import AUTO
+from fl_lowrank.errors import CompressionError
+from fl_lowrank.types import Exact
+
+from ..config import LIMIT_KEYS, NO_LIMIT, default_run_config
+from ..server.strategy import STRATEGIES
+from ..storage.results import predates_step_ahead
+from .summary import IDENTITY, Summary
+from .task_line import describe_partition, remove_folders
+
+type RunConfig = Mapping[str, Any]
+
+_BYTES = (
+    "The bytes are those of the encoded arrays in the training messages, with all "
+    "indices, scales and headers of the codec. They exclude the clients' evaluation, "
+    "metrics, and the overhead of Flower and the network."
+)
+
+
+def describe_protocol(summaries: Sequence[Summary]) -> str:
+    """Describe the rows whose settings are known; return "" if there are none."""
+    rows = [summary for summary in summaries if summary.settings]
+    if not rows:
+        return ""
+    topics = (
+        *(_describe_data, _describe_rounds, _describe_training, _describe_feedback),
+        *(_describe_downlink, _describe_limits, _describe_result),
+    )
+    sentences = [text for topic in topics for text in _apply_topic(topic, rows)]
+    sentences.append(_BYTES)
+    if any(row.fit for row in rows):
+        sentences.append(
+            "In a row with a size, one parameter was fitted so that a client's mean "
+            "message has that size, without regard to accuracy. Its value is the same "
+            "in all rounds and seeds."
+        )
+    return " ".join(sentences)
+
+
+def _apply_topic(
+    describe: Callable[[Summary, RunConfig], str], rows: Sequence[Summary]
+) -> Iterator[str]:
+    """Yield the sentence of most rows, and then the others with their rows' names.
+
+    An empty sentence means that the topic does not concern a row.
+    """
+    groups: dict[str, list[str]] = {}
+    for row in rows:
+        if text := describe(row, default_run_config() | dict(row.settings)):
+            groups.setdefault(text, []).append(row.name)
+    for place, text in enumerate(sorted(groups, key=lambda x: -len(groups[x]))):
+        if place == 0 and describe is not _describe_limits:
+            yield f"{text[0].upper()}{text[1:]}."
+        else:
+            yield f"For {' and '.join(groups[text])}, {text}."
+
+
+def _describe_data(row: Summary, config: RunConfig) -> str:
+    data = remove_folders(config["dataset"])
+    if total := sum(map(sum, row.label_counts)):
+        data = f"{total:,} samples of {data}"
+    clients = format_count(row.num_clients, "client") if row.num_clients else "clients"
+    text = (
+        f"the model {remove_folders(config['model'])} is trained on {data}, divided "
+        f"among {clients} by the {describe_partition(config)}"
+    )
+    if config["held-out"]:
+        share = _format_share(config["held-out"])
+        text += f"; each client holds out {share} of its samples"
+    return text
+
+
+def _describe_rounds(row: Summary, config: RunConfig) -> str:
+    name, details = config["strategy"], []
+    if name in STRATEGIES and STRATEGIES[name].lr_name:
+        details.append(f"server learning rate {config['server-lr']:g}")
+    if name == "fedprox":
+        details.append(f"mu {config['proximal-mu']:g}")
+    strategy = remove_folders(name) + (f" ({', '.join(details)})" if details else "")
+    text = f"the server runs {format_count(row.num_rounds, 'round')} of {strategy}"
+    if name == "fedbuff":
+        return (
+            f"{text}, with {config['concurrency']} concurrent clients and "
+            f"{config['buffer-size']} updates in each"
+        )
+    share = config["fraction-train"]
+    clients = "all clients" if share == 1 else f"{_format_share(share)} of the clients"
+    return f"{text}, with {clients} in each"
+
+
+def _describe_training(_: Summary, config: RunConfig) -> str:
+    length = format_count(config["local-epochs"], "epoch")
+    if config["local-steps"]:
+        length = format_count(config["local-steps"], "step")
+    details = [f"batch size {config['batch-size']}", f"learning rate {config['lr']:g}"]
+    if (factor := config["lr-end-factor"]) != 1:
+        details[-1] += f" with cosine decay to {factor * config['lr']:g}"
+    if config["optimizer"] == "adamw":
+        name = "AdamW"
+        details += "weight decay 0.01", f"moments={config['moments']}"
+    else:
+        name, keys = "SGD", ("momentum", "weight-decay")
+        details += (f"{x.replace('-', ' ')} {config[x]:g}" for x in keys if config[x])
+    if config["augment"] != "none":
+        details.append(f"augmentation {config['augment']}")
+    if config["precision"] != "float32":
+        details.append(f"{config['precision']} products")
+    return (
+        f"in a round, a client trains for {length} with {name} ({', '.join(details)})"
+    )
+
+
+def _describe_feedback(row: Summary, config: RunConfig) -> str:
+    if config["uplink"] in (IDENTITY, "none") and not row.is_limited:
+        return ""
+    try:
+        method = feedback.named(config["feedback"])
+    except CompressionError:  # a folder of another release
+        return f"clients use the error feedback {config['feedback']}"
+    if isinstance(method, feedback.Plain):
+        return "clients use no error feedback"
+    if isinstance(method, feedback.ByName):
+        method = feedback.ByName(
+            tuple((x, _fill_ahead(f, row)) for x, f in method.rules)
+        )
+    method = _fill_ahead(method, row)
+    if not isinstance(method, feedback.EF):
+        return f"clients use the error feedback {method}"
+    if not method.ahead:
+        return f"clients use classic error feedback, {method}"
+    return (
+        f"clients use step-ahead error feedback, {method}: unlike in classic error "
+        f"feedback, they add {_format_share(method.ahead)} of their residual to the "
+        "model before they train"
+    )
+
+
+def _fill_ahead(method: feedback.Feedback, row: Summary) -> feedback.Feedback:
+    """Spell out the step ahead of ``ef``, which a run config omits by default."""
+    if not isinstance(method, feedback.EF) or predates_step_ahead(row.config):
+        return method
+    return method.fitted(Exact())
+
+
+def _describe_downlink(row: Summary, config: RunConfig) -> str:
+    spec = config["downlink"]
+    # With auto, a lossless uplink or a tiny model leaves the downlink uncompressed.
+    is_plain = config["uplink"] == IDENTITY or 0 < row.downlink_ratio <= 1
+    if config["uplink"] == "none" or spec == IDENTITY or (spec == AUTO and is_plain):
+        return "the downlink is not compressed"
+    if spec in (AUTO, "true"):
+        spec = f"fl-lowrank's {config['preset']} preset"
+    first = (
+        "is built from the seed" if config["initial-model"] == "seed" else "counts too"
+    )
+    return (
+        f"the downlink sends the model's changes, compressed with {spec}; the initial "
+        f"model {first}"
+    )
+
+
+def _describe_limits(row: Summary, config: RunConfig) -> str:
+    if not row.is_limited:
+        return ""
+    limits = " and ".join(
+        f"{key.removesuffix('-limit')} at most {int(config[key]):,} bytes"
+        for key in LIMIT_KEYS
+        if config[key] != NO_LIMIT
+    )
+    return (
+        f"{_format_share(config['limited-fraction'])} of the clients {limits} per round"
+    )
+
+
+def _describe_result(row: Summary, _: RunConfig) -> str:
+    seeds = f", with {describe_seeds(row.seeds)}" if row.seeds else ""
+    if row.is_text:
+        return f"the loss is that of the final global model on the test set{seeds}"
+    if row.num_averaged == 1:
+        return f"the accuracy is that of the final global model on the test set{seeds}"
+    return (
+        f"the accuracy is the mean of the global model's last {row.num_averaged} "
+        f"evaluations on the test set{seeds}"
+    )
+
+
+def _format_share(share: float) -> str:
+    return f"{100 * share:g}%"

@@ -123,8 +123,8 @@ def test_protocol_constants_equal_flowers() -> None:
         {name: code for name, code in vars(codes).items() if name.isupper()}
         for codes in (internals.ErrorCode, constants.ErrorCode)
     )
-    assert flowers.items() <= ours.items()
-    assert len(set(ours.values())) == len(ours)
+    assert ours.pop("MESSAGE_UNAVAILABLE") not in flowers.values()
+    assert flowers.items() >= ours.items()
     assert constants.SUPERLINK_NODE_ID == internals.SUPERLINK_NODE_ID
     system = import_module("flwr.supercore.constant").SYSTEM_MESSAGE_TYPE
     assert system == internals.SYSTEM_MESSAGE_TYPE

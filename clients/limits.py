@@ -1,12 +1,13 @@
 """Reads a device's byte limits, and refuses the messages that exceed them."""
 
 from collections.abc import Mapping
+from logging import INFO
 from typing import NamedTuple
 
 from flwr.app import Message
 
 from fl_lowrank.errors import SettingError
-from fl_lowrank.flower.internals import count_array_bytes, is_secure_aggregation
+from fl_lowrank.flower.internals import count_array_bytes, is_secure_aggregation, log
 from fl_lowrank.limits import (
     DOWNLOAD_KEY,
     UPLOAD_KEY,
@@ -16,9 +17,10 @@ from fl_lowrank.limits import (
 )
 
 from .storage.base import NODE_KEY
+from .storage.node_config import list_own_items, list_values, normalize_key
 
-_PREFIX = "fl-lowrank-"
 _KEYS = UPLOAD_KEY, DOWNLOAD_KEY, NODE_KEY
+_VERBS = "sent", "received"
 #: Why a message exceeds a limit, if it has no request.
 NOT_COMPRESSED = "the server has asked for no compression of this message"
 _NOT_REGISTERED = (
@@ -42,18 +44,21 @@ class Limits(NamedTuple):
             If a value is invalid, or a key may be a misspelled limit.
         """
         try:
-            for key in node_config:
-                if key.startswith(_PREFIX) and key not in _KEYS:
+            for key, _ in list_own_items(node_config):
+                if normalize_key(key) not in map(normalize_key, _KEYS):
                     msg = (
                         f"expected one of the keys {', '.join(_KEYS)}, found "
                         f"{key!r:.80}; correct or remove it"
                     )
                     raise SettingError(msg)
-            of_node = [parse_limit(key, node_config.get(key)) for key in _KEYS[:2]]
+            of_node = [
+                [parse_limit(key, value) for value in list_values(node_config, key)]
+                for key in _KEYS[:2]
+            ]
         except SettingError as error:
             raise SettingError(f"{Excess.INVALID}: {error}") from None
         pairs = zip(self, of_node, strict=True)
-        return Limits(*(min(filter(None, pair), default=0) for pair in pairs))
+        return Limits(*(min(filter(None, [own, *x]), default=0) for own, x in pairs))
 
     def describe(self) -> dict[str, int]:
         """Return what a registration says about the limits."""
@@ -65,6 +70,23 @@ class Limits(NamedTuple):
         if self.download and (size := count_array_bytes(message)) > self.download:
             text = describe_excess("down", self.download, size, NOT_COMPRESSED)
             raise SettingError(f"{Excess.TOO_LOW}: {text}")
+
+    def check_registered(self, upload: int, download: int) -> None:
+        """Raise `SettingError` if the server has registered other limits than these."""
+        if [*map(float, self)] != [upload, download]:  # requests round large numbers
+            raise SettingError(f"{Excess.UNKNOWN}: the node's limits have changed")
+
+    def log_round(self, round_: int, sizes: Limits, earlier: Limits) -> None:
+        """Log a round's bytes, given those of a message and of the ones before it."""
+        parts = []
+        for verb, limit, size, spent in zip(_VERBS, self, sizes, earlier, strict=True):
+            is_exempt = 0 < limit < spent + size
+            text = f"{verb} {spent if is_exempt else spent + size} bytes"
+            text += f" (limit {limit})" if limit else " (no limit)"
+            if is_exempt:
+                text += f" and an exempt whole model of {size} bytes"
+            parts.append(text)
+        log(INFO, "CompressionMod: round %s: %s", round_, "; ".join(parts))
 
     def check_unregistered(self, model_bytes: int, *, is_masked: bool) -> None:
         """Raise `SettingError` if a server that ignores the limits may exceed them."""
@@ -86,9 +108,11 @@ class Limits(NamedTuple):
             size += sum(map(len, find_masked_tensors(reply.content) or ()))
         self.check_upload(size, cause, spent)
 
-    def check_upload(self, size: int, cause: str, spent: int = 0) -> None:
-        """Do the same for a reply of which only the size is known."""
+    def check_upload(
+        self, size: int, cause: str, spent: int = 0, usual: int = 0
+    ) -> None:
+        """Do the same for a size; ``usual`` is that of the weights without a limit."""
         if self.upload and size > max(self.upload - spent, 0):
             kind = Excess.TOO_LOW if size > self.upload else Excess.SPENT
-            text = describe_excess("up", self.upload, spent + size, cause)
+            text = describe_excess("up", self.upload, spent + size, cause, usual)
             raise SettingError(f"{kind}: {text}")

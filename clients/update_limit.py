@@ -13,7 +13,7 @@ import torch
 
 from fl_lowrank.compressors import Budget, Identity
 from fl_lowrank.feedback_state.client import ClientState
-from fl_lowrank.limits import STARVING_SHARE, fit_budget
+from fl_lowrank.limits import fit_budget, is_starving
 from fl_lowrank.model.codec import Layout, ModelCodec
 from fl_lowrank.types import State
 from fl_lowrank.wire.requests import Reply, Request
@@ -79,10 +79,13 @@ def encode_within_limits(
         return len(attempt[0].pack()), (budget, attempt)
 
     size, (budget, (reply, next_state)) = fit_budget(encode_with, room, room - overhead)
-    limits.check_upload(min(size, usual_size), _LOSSLESS, request.spent_bytes)
+    fixed = max(size - budget, 0)
+    weights = max(usual_size - fixed, 0)
+    limits.check_upload(min(size, usual_size), _LOSSLESS, request.spent_bytes, weights)
     state[_OVERHEAD_KEY] = torch.tensor([room - budget], dtype=torch.float64)
-    is_starved = limits.upload < STARVING_SHARE * usual_size
-    return replace(reply, is_starved=is_starved), replace(next_state, state=state)
+    is_starved = is_starving(limits.upload, fixed, weights)
+    reply = replace(reply, is_cut=True, is_starved=is_starved)
+    return reply, replace(next_state, state=state)
 
 
 def _encode_as_asked(

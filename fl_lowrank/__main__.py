@@ -36,6 +36,9 @@ fl-lowrank simulate [options] [experiment]
   Train a simulated federation on built-in data or on yours, and compare
   compressors. See 'fl-lowrank simulate --help'.
 
+fl-lowrank usage CHECKPOINT [--json]
+  Print each client's bytes, limits and status from a run's checkpoint.
+
 fl-lowrank [options] [file]
   Compare the size, error and speed of compressors on a tensor or on a model
   update, without training. With no arguments, list all compressors with their
@@ -61,6 +64,7 @@ def _parser() -> command.Parser:
         prog="fl-lowrank",
         usage="%(prog)s compare [options] [app]\n"
         "       %(prog)s simulate [options] [experiment]\n"
+        "       %(prog)s usage [--json] checkpoint\n"
         "       %(prog)s [options] [file]",
         description=_DESCRIPTION,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -148,6 +152,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments and arguments[0] == "compare":  # a higher layer, which needs Flower
         _announce_pytorch()
         return int(import_module("fl_lowrank.compare.command").main(arguments[1:]))
+    if arguments and arguments[0] == "usage":
+        usage = import_module("fl_lowrank.strategies.usage_command")
+        return int(usage.main(arguments[1:]))
     if arguments and arguments[0] == "simulate":
         return _simulate(arguments[1:])
     parser = _parser()
@@ -156,7 +163,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         hint = "did you mean fl-lowrank simulate report? See --help."
         parser.exit(2, f"{parser.prog}: error: unknown command report; {hint}\n")
     if first.isalpha() and not os.path.exists(first):
-        parser.reject_name("command or file", first, ("compare", "simulate"))
+        parser.reject_name("command or file", first, ("compare", "simulate", "usage"))
     options = parser.parse_args(command.normalize_flags(arguments))
     wants_model_report = _wants_model_report(parser, options)
     _announce_pytorch()

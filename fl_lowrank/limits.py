@@ -10,6 +10,7 @@ from enum import StrEnum
 
 from .errors import InputError, SettingError
 from .parsing import numbers
+from .parsing.characters import normalize_characters, unquoted
 from .wire.refusals import LEGACY_PREFIX
 
 #: Keys of the node config, and of a registration.
@@ -23,8 +24,11 @@ MAX_LIMIT = 2**62
 #: The smallest budget that is tried. It fits a few entries.
 MIN_BUDGET = 64
 
-#: Messages that a limit cuts to this share of their usual size cost accuracy.
+#: Weights that a limit leaves this share of their usual bytes cost accuracy.
 STARVING_SHARE = 0.2
+#: An advised limit leaves them this share. With only a quarter, a quadratic task ends
+#: three times as far from its optimum after twelve rounds.
+_ADVISED_SHARE = 2 * STARVING_SHARE
 
 _FILLED = 0.9  # a message that takes this share of its room is not encoded again
 _MAX_HEADER_BYTES = 1 << 22
@@ -41,11 +45,19 @@ class Excess(StrEnum):
     TOO_LOW = "limit too low"
     #: The message does not fit into what is left of this round.
     SPENT = "limit reached"
-    #: The server has not learned the download limit from a registration.
+    #: The server has not learned the present limits from a registration.
     UNKNOWN = "limit not registered"
 
 
 _EXCESS = re.compile(rf"(?:{LEGACY_PREFIX})?\w+: ({'|'.join(Excess)}): (.{{0,500}})")
+_ADVICE = re.compile(r"(up|down)load limit .*? sufficient limit is (\d{1,18}) bytes")
+_UNIT = re.compile(r"([kmg]i?)(b(?:ytes?)?)?$", re.IGNORECASE)
+
+
+def read_advised_limits(text: str) -> tuple[int, int]:
+    """Return the upload and download limit that `describe_excess` has advised, or 0."""
+    advised = dict(_ADVICE.findall(text))
+    return int(advised.get("up", 0)), int(advised.get("down", 0))
 
 
 def read_excess(reason: str) -> tuple[Excess, str] | None:
@@ -68,9 +80,12 @@ def parse_limit(name: str, value: object) -> int:
         return 0
     expected = f"{name}: expected bytes per round, such as 20000 or '20kB'"
     try:
-        limit = numbers.parse_int(str(value), of_bytes=True)
-    except ValueError as error:
-        raise SettingError(f"{expected}, found {value!r:.50}; {error}") from None
+        limit = _parse_size(unquoted(normalize_characters(str(value))).strip())
+    except _BitsOrBytes:
+        msg = f"{expected}, found {value!r:.50}; b may mean bits, so write B for bytes"
+        raise SettingError(msg) from None
+    except ValueError:
+        raise SettingError(f"{expected}, found {value!r:.50}") from None
     if limit < MIN_LIMIT:
         msg = (
             f"{expected}, found {value!r:.50}; a message needs at least {MIN_LIMIT} "
@@ -80,12 +95,41 @@ def parse_limit(name: str, value: object) -> int:
     return min(limit, MAX_LIMIT)
 
 
-def describe_excess(direction: str, limit: int, size: int, cause: str) -> str:
-    """Say why messages of ``size`` bytes exceed a limit, and which limit suffices."""
+class _BitsOrBytes(ValueError):
+    """A unit such as ``Mb``."""
+
+
+def _parse_size(text: str) -> int:
+    """Parse a number of bytes; one with a unit is rounded down."""
+    unit = _UNIT.search(text)
+    if unit is None:
+        return numbers.parse_int(text, of_bytes=True)
+    if unit[2] == "b" and unit[1][0].isupper():
+        raise _BitsOrBytes
+    number = text[: unit.start()].strip()
+    if re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", number):  # the point may separate thousands
+        raise ValueError(number)
+    size = numbers.parse_float(f"{number}{unit[1]}B", of_bytes=True)
+    return math.floor(min(size, MAX_LIMIT))
+
+
+def advise_limit(size: int, usual: int = 0) -> int:
+    """Return a limit for ``size`` fixed bytes, and weights of ``usual`` bytes."""
+    return math.ceil(_SAFETY_FACTOR * size + _ADVISED_SHARE * usual)
+
+
+def is_starving(limit: int, size: int, usual: int) -> bool:
+    """Return whether a limit leaves the weights too little; see `advise_limit`."""
+    return limit - size < STARVING_SHARE * usual
+
+
+def describe_excess(
+    direction: str, limit: int, size: int, cause: str, usual: int = 0
+) -> str:
+    """Say why messages exceed a limit, and which one suffices; see `advise_limit`."""
     return (
         f"the {direction}load limit of {limit} bytes per round is exceeded, because "
-        f"{cause}; the smallest sufficient limit is "
-        f"{math.ceil(_SAFETY_FACTOR * size)} bytes"
+        f"{cause}; the smallest sufficient limit is {advise_limit(size, usual)} bytes"
     )
 
 

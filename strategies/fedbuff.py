@@ -27,9 +27,9 @@ from fl_lowrank.parsing import values
 
 from .aggregation.patience import Patience
 from .checkpoint.progress import TrainingProgress
-from .incoming.withheld import is_withheld_id
+from .nodes.exclusions import Exclusions
 from .reporting.round_metrics import rebuild_metrics
-from .running.asynchronous import run_versions
+from .running.asynchronous import has_enough_nodes, run_versions
 from .running.loop import EvaluateFn, RunArguments, ShouldStop
 
 #: The run ends after this many consecutive failures per concurrent client.
@@ -164,7 +164,7 @@ class FedBuff(FedAvg):
         busy = {job.message.metadata.dst_node_id for job in self.under_way}
         idle = [node for node in nodes if node not in busy | self.evaluating]
         count = min(self.concurrency - len(self.under_way), len(idle))
-        if len(nodes) < self.min_available_nodes:
+        if not has_enough_nodes(grid, nodes, self.min_available_nodes):
             if not self.under_way and len(nodes) not in self._too_few:
                 self._too_few.add(len(nodes))
                 log(INFO, _WAITING, len(nodes), self.min_available_nodes)
@@ -204,8 +204,8 @@ class FedBuff(FedAvg):
                 node = job.message.metadata.dst_node_id
                 text = "%s: no usable update from node %s: %s"
                 log(WARNING, text, type(self).__name__, node, reason)
-            if is_withheld_id(request):
-                continue  # no client has received this job, so none has failed
+            if not Exclusions.is_failure(reply):
+                continue
             errors = [reply] if reply.has_error() else []
             self._patience.record_outcome(
                 usable=not reason, answered=True, errors=errors
@@ -278,7 +278,7 @@ class FedBuff(FedAvg):
     ) -> Iterable[Message]:
         """Sample clients to evaluate a version, unless too few are connected."""
         needed = max(self.min_available_nodes, self.min_evaluate_nodes)
-        if len(list(grid.get_node_ids())) < needed:
+        if not has_enough_nodes(grid, list(grid.get_node_ids()), needed):
             return []  # FedAvg would block here
         config = ConfigRecord(dict(config))
         return super().configure_evaluate(server_round, arrays, config, grid)

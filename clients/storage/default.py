@@ -20,6 +20,7 @@ from . import lazy_types
 from .base import NODE_KEY, VARIABLE, Home, Slot, StateKind
 from .cluster import advise_shared_folder, check_shared, is_on_cluster
 from .file import FileHome, NodeFileHome
+from .node_config import list_values
 from .simulation_folder import SCRATCH
 
 #: Simulated clients store their state in files for models above this size, because
@@ -78,7 +79,8 @@ def choose(
         Total size of the arrays to compress.
     """
     if home == "auto":
-        if folder := parse_path(str(context.node_config.get(NODE_KEY, ""))):
+        value, *_ = *list_values(context.node_config, NODE_KEY), ""
+        if folder := parse_path(str(value)):
             home = NodeFileHome(folder, f"{NODE_KEY} in the node config")
         elif folder := parse_path(os.environ.get(VARIABLE)):
             home = NodeFileHome(folder)

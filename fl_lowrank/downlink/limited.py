@@ -49,7 +49,7 @@ class Cutter:
         if sender.abandoned:  # the client would train the abandoned model meanwhile
             return None
         delivery = replace(sender.delivery, created=[])
-        sender = replace(sender, delivery=delivery, replays=False)
+        sender = replace(sender, delivery=delivery, replays=False, is_preferred=True)
         matched = sender.match_layout(base, sender.store.read(base))
         return None if matched is None else cls(sender, *matched)
 

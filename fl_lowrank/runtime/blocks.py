@@ -87,7 +87,8 @@ def write_block(data: memoryview) -> Block | None:
 def _warn_once(folder: Path | None, reason: str | None) -> None:
     text = (
         "fl-lowrank: cannot write a temporary file in %s (%s), so its data stay in "
-        "RAM; make room, or set TMPDIR to another folder"
+        "RAM, but the server drops its clients' references, and must send them whole "
+        "models; make room, or set TMPDIR to another folder"
     )
     log(WARNING, text, folder or "any folder", reason)
 

@@ -57,6 +57,7 @@ class RelayExchange:
         self._timeout = timeout
         self._node_timeout = node_timeout
         self.registry = ClientRegistry(who)
+        self.registry.exclusions.usage = self.ledger.by_client
         self._registrar = Registrar(self.registry, "ConsensusMod", CONSENSUS_KEY)
         self._limits = RelayLimits(relay, self.registry)
         self._requests: dict[int, Request] = {}
@@ -90,17 +91,18 @@ class RelayExchange:
         Raises
         ------
         ProtocolError
-            If too few vertices remain, because the others are barred.
+            If too few vertices remain, because the others are excluded.
         """
         deadline = time.monotonic() + self._node_timeout
         logged = None
         while len(found := self.vertices(grid)) < count:
-            barred = sorted(self.registry.list_barred() & set(grid.get_node_ids()))
-            if len(self._relay.clients) - len(barred) < count:
+            exclusions = self.registry.exclusions
+            excluded = sorted(n for n in grid.get_node_ids() if n in exclusions)
+            if len(self._relay.clients) - len(excluded) < count:
                 msg = (
-                    f"{self._who}: needs {count} of its nodes, but {len(barred)} of "
+                    f"{self._who}: needs {count} of its nodes, but {len(excluded)} of "
                     f"{len(self._relay.clients)} cannot take part; "
-                    f"{self.registry.explain_bar(barred[0])}"
+                    f"{exclusions.explain(excluded[0])}"
                 )
                 raise ProtocolError(msg)
             if time.monotonic() > deadline:
@@ -121,7 +123,7 @@ class RelayExchange:
         # Use a fraction of the timeout, so that one hanging node cannot exhaust it.
         wait = self._node_timeout / 4
         for node in self._registrar.refresh(grid, self._relay.run_id, wait):
-            if self.registry.is_barred(node):
+            if node in self.registry.exclusions:
                 continue
             key = self.registry.client_key(node)
             match = _PARTITION.fullmatch(key)

@@ -10,7 +10,7 @@ from dataclasses import replace
 from flwr.app import Message
 
 from fl_lowrank.flower.internals import count_array_bytes
-from fl_lowrank.limits import describe_excess, read_excess
+from fl_lowrank.limits import describe_excess, read_advised_limits, read_excess
 from fl_lowrank.research.consensus import Relay, RelayMessage
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import TRAIN, Request
@@ -22,7 +22,7 @@ from ..nodes.registry import ClientRegistry
 _HEADER_BYTES, _ARRAY_HEADER_BYTES = 160, 16
 _CORRECTION_BYTES = 8  # for each entry
 
-_BARRED = "{} takes no further part: {}"
+_EXCLUDED = "{} takes no further part: {}"
 _CAUSES = {
     "up": "a decentralized run cannot cut the models of training and evaluation",
     "down": "a decentralized run sends up to two corrections per round, in float64",
@@ -30,7 +30,7 @@ _CAUSES = {
 
 
 class RelayLimits:
-    """Bars the nodes whose limits do not cover a round of training and evaluation."""
+    """Excludes the nodes whose limits do not cover training and evaluation."""
 
     def __init__(self, relay: Relay, registry: ClientRegistry) -> None:
         self._registry = registry
@@ -44,7 +44,7 @@ class RelayLimits:
         self._spent = Counter[tuple[int, Direction]]()
 
     def admit_message(self, round_: int, message: Message) -> bool:
-        """Charge a message and its reply, which may be lost; bar if they do not fit."""
+        """Charge a message and its reply, or exclude the node if they do not fit."""
         if round_ != self._round:
             self._round = round_
             self._spent.clear()
@@ -60,7 +60,7 @@ class RelayLimits:
             needed = max(2 * largest, self._spent[node, direction])
             if 0 < limit < needed:
                 cause = _CAUSES[direction]
-                self._bar(node, describe_excess(direction, limit, needed, cause))
+                self._exclude(node, describe_excess(direction, limit, needed, cause))
                 return False
         return True
 
@@ -71,9 +71,10 @@ class RelayLimits:
         return request
 
     def record_error(self, error: Message) -> None:
-        """Bar a node if it has refused a request because of its limits."""
+        """Exclude a node if it has refused a request because of its limits."""
         if excess := read_excess(error.error.reason or ""):
-            self._bar(error.metadata.src_node_id, excess[1])
+            self._exclude(error.metadata.src_node_id, excess[1])
 
-    def _bar(self, node: int, text: str) -> None:
-        self._registry.bar(node, _BARRED.format(self._registry.client_key(node), text))
+    def _exclude(self, node: int, text: str) -> None:
+        reason = _EXCLUDED.format(self._registry.client_key(node), text)
+        self._registry.exclude(node, reason, read_advised_limits(text))

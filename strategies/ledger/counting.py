@@ -37,6 +37,7 @@ from .usage import Usage
 from .value_sizes import measure_content
 
 _ZERO_TOTALS = Totals()
+_CLIENT_STATES = "limited in their bytes", "excluded"
 
 
 @dataclass
@@ -353,13 +354,22 @@ class Ledger:
     def usage(self) -> list[dict[str, Any]]:
         """Return the traffic of each client, including that before a resume.
 
-        A checkpoint of release 0.22 or earlier has no sums for each client, so a run
-        that resumes it counts from there.
+        A checkpoint of release 0.22 has no sums for each client, and one of 0.23 no
+        counts of updates, so a run that resumes it counts from there.
 
         Returns
         -------
         client : str
             The client's key, such as ``"partition-3"``.
+        status : str
+            ``"unlimited"``, ``"limited"`` or ``"excluded"``.
+        reason : str
+            Why it is excluded; empty otherwise.
+        advised_upload_limit, advised_download_limit : int
+            The limits that an excluded client needs; 0 where no change is needed.
+        updates, cut_updates : int
+            Number of its accepted updates, and of those that its limit has cut. They
+            were encoded by ``budget`` instead of the run's compressor.
         rounds : int
             Number of rounds in which it was sent a message.
         bytes_up, bytes_down : int
@@ -367,7 +377,7 @@ class Ledger:
         upload_limit, download_limit : int
             Its limits in bytes per round; 0 if it has none.
         largest_up, largest_down : int
-            Bytes of its largest round in each direction, without the exempt ones.
+            Bytes of its largest round in each direction, without whole models.
         exempt_up, exempt_down : int
             The part of its bytes that are whole models, which its limits do not cover.
         socket_up, socket_down : int
@@ -479,9 +489,11 @@ class Ledger:
             text = format_failed_summary(up[0], down[0])
         else:
             text = format_summary(up, down, self._estimate_network_traffic())
-        if limited := self.by_client.count_limited():
-            total = len(self.by_client.list_clients())
-            text += f". {limited} of {total} clients were limited in their bytes"
+        usage = self.by_client
+        counts = usage.count_limited(), len(usage.excluded)
+        for count, what in zip(counts, _CLIENT_STATES, strict=True):
+            if count:
+                text += f". {count} of {len(usage.list_clients())} clients were {what}"
         return text
 
     def _estimate_network_traffic(self) -> NetworkTraffic:

@@ -29,6 +29,8 @@ class Traffic:
         The most such bytes in any round before it.
     num_rounds : int
         The number of rounds with a message.
+    updates, cut_updates : int
+        Of the uplink: the accepted updates, and those that the limit has cut.
     """
 
     limit: int = 0
@@ -39,6 +41,8 @@ class Traffic:
     latest: int = 0
     largest: int = 0
     num_rounds: int = 0
+    updates: int = 0
+    cut_updates: int = 0
 
     def begin_round(self, round_: int) -> None:
         """Let further bytes count for another round."""
@@ -54,6 +58,8 @@ class Usage:
     traffic: defaultdict[tuple[str, Direction], Traffic] = field(
         default_factory=lambda: defaultdict(Traffic)
     )
+    #: The reason, and the advised upload and download limit, of each excluded client.
+    excluded: dict[str, tuple[str, int, int]] = field(default_factory=dict)
 
     def add(self, entry: Entry) -> None:
         """Add a message to its client's sums."""
@@ -76,6 +82,26 @@ class Usage:
         traffic.latest -= entry.size_bytes
         if is_exempt:
             traffic.exempt += entry.size_bytes
+
+    def record_update(self, client: str) -> None:
+        """Count an update that the server has accepted."""
+        self.traffic[client, "up"].updates += 1
+
+    def record_cut_update(self, client: str) -> None:
+        """Count an update that its client has encoded again, to keep its limit."""
+        self.traffic[client, "up"].cut_updates += 1
+
+    def count_cut_updates(self) -> int:
+        """Return the number of such updates of all clients."""
+        return sum(traffic.cut_updates for traffic in self.traffic.values())
+
+    def record_exclusion(self, client: str, reason: str, up: int, down: int) -> None:
+        """Record why a client is excluded, and the limits that it needs."""
+        self.excluded[client] = reason, up, down
+
+    def end_exclusion(self, client: str) -> None:
+        """Record that a client may take part."""
+        self.excluded.pop(client, None)
 
     def renew_round(self, round_: int) -> None:
         """Let the further bytes of a round count as another one."""
@@ -102,17 +128,26 @@ class Usage:
 
     def list_clients(self) -> list[str]:
         """Return the client keys, in the order of their first messages."""
-        return list(dict.fromkeys(client for client, _ in self.traffic))
+        return list(dict.fromkeys([*(key for key, _ in self.traffic), *self.excluded]))
 
     def count_limited(self) -> int:
-        """Return the number of clients with a limit."""
-        return len({client for (client, _), t in self.traffic.items() if t.limit})
+        """Return the number of clients that take part with a limit."""
+        limited = {client for (client, _), t in self.traffic.items() if t.limit}
+        return len(limited - self.excluded.keys())
 
     def build_row(self, client: str) -> dict[str, Any]:
         """Return a row of `Ledger.usage`."""
         up, down = (self.traffic[client, direction] for direction in DIRECTIONS)
+        reason, advised_up, advised_down = self.excluded.get(client, ("", 0, 0))
+        status = "limited" if up.limit or down.limit else "unlimited"
         return {
             "client": client,
+            "status": "excluded" if reason else status,
+            "reason": reason,
+            "advised_upload_limit": advised_up,
+            "advised_download_limit": advised_down,
+            "updates": up.updates,
+            "cut_updates": up.cut_updates,
             "rounds": down.num_rounds,
             "bytes_up": up.total,
             "bytes_down": down.total,
@@ -131,10 +166,16 @@ class Usage:
         names = [f.name for f in fields(Traffic)]
         rows = list(map(attrgetter(*names), self.traffic.values()))
         sums = np.array(rows, np.int64).reshape(len(rows), len(names))
-        return {"usage_keys": json.dumps(list(self.traffic)), "traffic": sums}
+        return {
+            "usage_keys": json.dumps(list(self.traffic)),
+            "traffic": sums,
+            "excluded": json.dumps(self.excluded),
+        }
 
     def load_state_dict(self, plain: Mapping[str, Any]) -> None:
         """Restore the result of `state_dict`."""
         keys, rows = json.loads(plain["usage_keys"]), plain["traffic"].tolist()
         for (client, direction), row in zip(keys, rows, strict=True):
             self.traffic[client, direction] = Traffic(*row)
+        for client, (reason, up, down) in json.loads(plain["excluded"]).items():
+            self.record_exclusion(client, reason, up, down)

@@ -60,7 +60,7 @@ def admit_messages(
     taken = {*busy, *(c for c, n in counts.items() if n > 1 and not has_personal)}
     for message, pending in zip(messages, awaited, strict=True):
         node = message.metadata.dst_node_id
-        withheld = registry.explain_bar(node)
+        withheld = registry.exclusions.explain(node)
         lacks_mod = has_personal and not registry.is_registered(node)
         bypass = obstacle
         if bypass is None and (withheld or lacks_mod or registry.is_pending(node)):

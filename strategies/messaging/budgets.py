@@ -3,7 +3,6 @@
 import json
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
-from typing import Self
 
 from ..ledger import Direction, Entry
 
@@ -27,6 +26,13 @@ class Budget:
     evaluated, streak : int
         The last round in which the client was sampled to evaluate, and the number of
         such rounds in a row.
+    advised, helpful : int
+        Of a download limit: the least that the client needs in order to train, and in
+        order to evaluate. The latter is 0 unless its last evaluation was withheld.
+    holder : int, optional
+        The node that has confirmed a reference, and has not lost it since.
+    renewed : int, optional
+        The last round with a whole model that had a cause on the server.
     """
 
     limit: int = 0
@@ -38,6 +44,10 @@ class Budget:
     is_starved: bool = False
     evaluated: int = -1
     streak: int = 0
+    advised: int = 0
+    helpful: int = 0
+    holder: int | None = None
+    renewed: int | None = None
 
     def count_spent(self, round_: int) -> int:
         """Return the bytes that count for the limit in a round that has not ended."""
@@ -70,13 +80,25 @@ class Budgets:
 
     They are no part of a `ClientEntry`, which ends when a client's key passes to
     another node. That must not renew a limit.
+
+    Attributes
+    ----------
+    trained, deferred : int
+        The last round in which any client was sent a model to train, and the last in
+        which one had to sit out.
     """
 
+    trained: int = -1
+    deferred: int = -1
     _budgets: dict[tuple[str, Direction], Budget] = field(default_factory=dict)
 
     def __iter__(self) -> Iterator[tuple[str, Direction, Budget]]:
         """Yield each budget with its client and direction."""
         return ((*key, budget) for key, budget in self._budgets.items())
+
+    def __contains__(self, client: object) -> bool:
+        """Return whether a client has a download limit."""
+        return isinstance(client, str) and self.get(client, "down").limit > 0
 
     def get(self, client: str, direction: Direction) -> Budget:
         """Return a budget; that of a client without limits is empty, and not kept."""
@@ -88,16 +110,21 @@ class Budgets:
             self._budgets.setdefault((client, "up"), Budget()).limit = upload
             self._budgets.setdefault((client, "down"), Budget()).limit = download
 
+    def record_lost_model(self, client: str) -> None:
+        """Record that a client's next whole model has its cause on that client."""
+        self.get(client, "down").holder = None
+
     def charge(self, entry: Entry) -> Entry:
         """Let a message that the ledger has counted use its client's budget."""
         self.get(entry.client, entry.direction).charge(entry)
+        if (entry.direction, entry.purpose) == ("down", "train"):
+            self.trained = entry.round
         return entry
 
     def state_json(self) -> str:
         """Return the budgets for a checkpoint."""
         return json.dumps([[*key, asdict(x)] for key, x in self._budgets.items()])
 
-    @classmethod
-    def from_state_json(cls, plain: str) -> Self:
+    def load_state_json(self, plain: str) -> None:
         """Restore the output of `state_json`."""
-        return cls({(client, way): Budget(**x) for client, way, x in json.loads(plain)})
+        self._budgets = {(c, way): Budget(**x) for c, way, x in json.loads(plain)}

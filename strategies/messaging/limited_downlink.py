@@ -17,14 +17,9 @@ from fl_lowrank.limits import MIN_BUDGET, fit_budget
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.types import Tensors
 
-from .allowance import Allowance
+from .allowance import MAX_LAG, Allowance
 from .packing import ModelMessage, build_message
 
-#: Beyond this result of `measure_lag`, an evaluation would not show the global model.
-#: Below it, accuracies on Fashion-MNIST differ by up to 1.2 points, and on a client's
-#: own classes by 0.9 on average and 2.6 at most. Only 0.005 avoids such gaps, and that
-#: withholds nearly all evaluations of a client with a quarter of the usual bytes.
-MAX_LAG = 0.02
 #: An evaluation needs a delta of this share of the limit. The last round's model is
 #: close by its norm, but its accuracy on a client's classes differs by up to 4 points.
 _MIN_EVALUATION_SHARE = 0.2
@@ -73,7 +68,9 @@ class LimitedRoute:
             chosen = min(chosen, smaller, key=lambda c: c.message.size)
         if chosen.message.size > allowance.room:
             cutter = None if base is None else Cutter.start_from(sender, base)
-            if cutter is None or sender.cause is Cause.CLIENTS_FAILED:
+            if self._has_server_cause(base):
+                allowance.renew_model()
+            elif cutter is None or sender.cause is Cause.CLIENTS_FAILED:
                 allowance.is_exempt = True
             elif allowance.may_cut:
                 chosen = self._cut_message(cutter, chosen)
@@ -81,12 +78,15 @@ class LimitedRoute:
                 allowance.needed = chosen.message.size
 
         reference = chosen.encoding.reference
-        if reference is not base and not (reference.is_cut or allowance.is_exempt):
+        if allowance.is_exempt or allowance.has_server_cause:
+            allowance.fixed = sender.target.bound_overhead() + LINK_BYTES
+            allowance.usual = self._estimate_usual_size()
+        elif reference is not base and not (reference.is_cut or allowance.fixed):
             allowance.usual = chosen.message.size
         is_usable = not (self.trains or allowance.needed or chosen.encoding.rest)
         if reference.is_cut and reference.arrays and is_usable and not allowance.lag:
             allowance.lag = self._measure_lag(sender.store.read(reference))
-        if allowance.needed or allowance.lag > MAX_LAG:  # nothing is sent
+        if allowance.needed or allowance.is_lagging:  # nothing is sent
             self.server.clients[self.client] = self.before
             self.server.withdraw_message(self.client)
             return message
@@ -97,6 +97,18 @@ class LimitedRoute:
             self.server.clients[self.client] = chosen.record
             self.server.record_encoding(self.client, chosen.encoding, sender)
         return chosen.message
+
+    def _has_server_cause(self, base: Reference | None) -> bool:
+        """Return whether the client needs a whole model only because of the server.
+
+        This is the one place for such causes. The server has then dropped the reference
+        of a client that still holds it, as after an eviction or on a full disk.
+        """
+        record = self.before
+        has_failed = record.pause > 0 or record.backoff.pause > 0
+        if has_failed or self.sender.cause is Cause.CLIENTS_FAILED:
+            return False
+        return self.allowance.holds_model and base is None
 
     def _find_base(self) -> Reference | None:
         """Return the client's reference; None if either side has none to build on."""
@@ -136,6 +148,7 @@ class LimitedRoute:
             bare = self._build(Encoding(cutter.base))
 
         overhead = bare.message.size + LINK_BYTES
+        allowance.fixed, allowance.usual = overhead, self._estimate_usual_size()
         room = allowance.room - overhead
         is_too_little = room < _MIN_EVALUATION_SHARE * allowance.limit
         size, encoding = MIN_BUDGET, None
@@ -147,7 +160,6 @@ class LimitedRoute:
             allowance.lag = math.inf
             return usual
         if encoding is not None:
-            allowance.usual = self._estimate_usual_size()
             return self._build(encoding)
 
         # Without a new delta, a client may only train on what it was sent before.

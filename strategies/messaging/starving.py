@@ -4,8 +4,8 @@ from ..reporting.advice import Advice
 from .budgets import Budgets
 
 _STARVED = (
-    "%s: the %sload limit of %s, %d bytes per round, cuts its messages to less than a "
-    "fifth of their usual size, so accuracy may suffer; raise the limit if you can"
+    "%s: the %sload limit of %s, %d bytes per round, leaves the weights less than a "
+    "fifth of their usual bytes, so accuracy may suffer; raise the limit if you can"
 )
 
 

@@ -22,6 +22,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY
 from ..incoming.matching import is_unanswered, match_by_request_id
 from .grid_traits import can_poll, can_pull, needs_liveness_polling
 from .node_record import NodeState, Registration, parse_registration
+from .notices import NOTICE_SECONDS, pack_notice
 from .registry import RETRY_SECONDS, ClientRegistry
 from .simulated import nodes_by_partition, select_representatives
 from .waiting import send_and_receive
@@ -83,6 +84,7 @@ class Registrar:
         self._message_type = MessageType.TRAIN
         self._num_logged = 0
         self._has_warned = False
+        self._notices = set[str]()  # the IDs of those without an answer
 
     def refresh(
         self,
@@ -122,7 +124,7 @@ class Registrar:
         """
         self._select_message_type(message_type)
         if needs_liveness_polling(grid):
-            poll = partial(self._poll, grid, run_id, timeout, repeats=True)
+            poll = partial(self._poll, grid, run_id, timeout)
             connected = self._wait(poll, timeout, _MIN_GRACE_SECONDS)
         else:
             timeout = min(timeout, round_timeout or timeout)
@@ -153,7 +155,7 @@ class Registrar:
         """
         self._select_message_type(message_type)
         if can_poll(grid):
-            poll = partial(self._poll, grid, run_id, timeout, repeats=True)
+            poll = partial(self._poll, grid, run_id, timeout)
             connected = self._wait(poll, timeout, _IDLE_WAIT_SECONDS)
         elif not self.registry.count_clients():
             seconds = min(timeout, _IDLE_WAIT_SECONDS)  # this is the grace period too
@@ -175,7 +177,7 @@ class Registrar:
         connected = register(grid, run_id, timeout)
         if not registry.count_clients():
             now = time.monotonic()
-            times = (registry.get_record(node).asked_at for node in connected)
+            times = (registry.get_record(node).first_asked_at for node in connected)
             silence = now - min((t for t in times if t is not None), default=now)
             if silence > RETRY_SECONDS:
                 self._warn_of_silence(connected, silence)
@@ -249,12 +251,10 @@ class Registrar:
         is_recent = record.was_asked_after(time.monotonic() - _MIN_GRACE_SECONDS)
         return is_recent and record.tries == 1
 
-    def _poll(
-        self, grid: Grid, run_id: bytes, timeout: float, *, repeats: bool = False
-    ) -> list[int]:
+    def _poll(self, grid: Grid, run_id: bytes, timeout: float) -> list[int]:
         """Send and collect registrations without blocking; return connected nodes.
 
-        With ``repeats``, nodes whose request has long been pending get another one.
+        Nodes whose request has long been pending get another one.
         """
         registry = self.registry
         started = {}
@@ -264,8 +264,6 @@ class Registrar:
             registry.record_start_times(started, oldest)
         connected = list(started or grid.get_node_ids())
         due = sorted(self._list_due(grid, connected))
-        if not repeats:
-            due = [node for node in due if not registry.is_pending(node)]
         if due:
             requests = self._create_requests(due, run_id, timeout)
             taken = set(grid.push_messages(requests))
@@ -273,6 +271,7 @@ class Registrar:
                 id_ = metadata.message_id if metadata.message_id in taken else None
                 registry.record_asked(metadata.dst_node_id, id_)
         self._collect_answers(grid, connected)
+        self._send_notices(grid, run_id)
         return connected
 
     def _exchange(self, grid: Grid, run_id: bytes, timeout: float) -> list[int]:
@@ -280,6 +279,7 @@ class Registrar:
         registry = self.registry
         connected = list(grid.get_node_ids())
         self._collect_answers(grid, connected)
+        self._send_notices(grid, run_id)
         due = self._list_due(grid, connected)
         if not due:
             return connected
@@ -292,6 +292,20 @@ class Registrar:
             due = [node for node in due if registry.get_record(node).tries == 0]
             self._register(grid, due, connected, run_id, timeout)
         return connected
+
+    def _send_notices(self, grid: Grid, run_id: bytes) -> None:
+        """Tell newly excluded nodes why, and discard their answers."""
+        notices = [
+            self._create_message(node, pack_notice(exclusion, run_id), _MIN_TTL_SECONDS)
+            for node, exclusion in self.registry.exclusions.take_notices().items()
+        ]
+        if notices and not can_pull(grid):
+            send_and_receive(grid, notices, timeout=NOTICE_SECONDS)
+        elif notices:
+            self._notices.update(filter(None, grid.push_messages(notices)))
+        if self._notices:
+            answers = grid.pull_messages(sorted(self._notices))
+            self._notices -= {reply.metadata.reply_to_message_id for reply in answers}
 
     def _register(
         self,
@@ -386,13 +400,12 @@ class Registrar:
         self, nodes: Sequence[int], run_id: bytes, timeout: float
     ) -> list[Message]:
         """Return a registration request for each node."""
-        messages = []
-        for node in nodes:
-            request = self.registry.create_request(node, run_id, timeout)
-            content = RecordDict({self._key: ConfigRecord({self._key: request})})
-            ttl = max(timeout, _MIN_TTL_SECONDS)
-            messages.append(Message(content, node, self._message_type, ttl=ttl))
-        return messages
+        create, ttl = self.registry.create_request, max(timeout, _MIN_TTL_SECONDS)
+        return [self._create_message(n, create(n, run_id, timeout), ttl) for n in nodes]
+
+    def _create_message(self, node: int, request: bytes, ttl: float) -> Message:
+        content = RecordDict({self._key: ConfigRecord({self._key: request})})
+        return Message(content, node, self._message_type, ttl=ttl)
 
     def _read_replies(
         self, sent_to: Mapping[str, int], replies: Iterable[Message]

@@ -116,7 +116,7 @@ class OrderedGrid(ForwardingGrid):
             log(WARNING, _STILL_WAITING, msg)
             self._deadline = time.monotonic() + self._wait
         self.nodes = list(nodes)
-        return self._registrar.registry.hide_barred(nodes)
+        return self._registrar.registry.exclusions.list_usable(nodes)
 
     def _describe_wait(self, num_nodes: int) -> str:
         """Return how long the server has waited for nodes, and what to do."""
@@ -150,7 +150,7 @@ class OrderedGrid(ForwardingGrid):
         Raises
         ------
         ProtocolError
-            If nodes are connected, but none registers or all are barred.
+            If nodes are connected, but none registers.
         """
         with seed_global_random(draws):
             messages = list(configure(self))
@@ -162,16 +162,7 @@ class OrderedGrid(ForwardingGrid):
             raise self._registration_error
         if not self.nodes:
             self._register_recipients(messages)
-        return self._drop_barred(messages)
-
-    def _drop_barred(self, messages: list[Message]) -> list[Message]:
-        """Remove the messages to barred nodes, whose errors could stop a strategy."""
-        registry = self._registrar.registry
-        registry.record_sending()
-        reasons = [registry.explain_bar(node) for node in self.nodes]
-        if messages and reasons and all(reasons):
-            raise ProtocolError(f"Compressed: no node can take part: {reasons[0]}")
-        return [m for m in messages if not registry.is_barred(m.metadata.dst_node_id)]
+        return messages
 
     def _register_recipients(self, messages: list[Message]) -> None:
         """Register the nodes of a strategy that knows them without listing them."""

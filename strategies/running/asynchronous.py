@@ -6,7 +6,7 @@ client gets its next message as soon as it has answered the previous one.
 
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from logging import INFO
@@ -27,6 +27,7 @@ from fl_lowrank.flower.internals import is_deployed, log
 
 from ..checkpoint.progress import TrainingProgress
 from ..grid import CompressedGrid
+from ..incoming.matching import error_reply
 from ..incoming.withheld import is_withheld_id
 from ..ledger import Purpose
 from ..nodes.forwarding import ForwardingGrid
@@ -194,6 +195,8 @@ class _Evaluation:
     ----------
     version : int
         The version at which the evaluation began, under which its metrics are recorded.
+    nodes : list of int
+        The nodes that were sampled.
     num_awaited : int
         The number of requests that have no reply yet.
     replies : list of Message
@@ -201,8 +204,14 @@ class _Evaluation:
     """
 
     version: int
+    nodes: list[int] = field(default_factory=list)
     num_awaited: int = 0
     replies: list[Message] = field(default_factory=list)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all replies have arrived, and have yet to be aggregated."""
+        return self.num_awaited == 0 and bool(self.replies)
 
     def has_covered(self, version: int) -> bool:
         """Return whether the evaluation has ended, and began at this version."""
@@ -217,7 +226,7 @@ class _Evaluation:
         self, strategy: AsynchronousStrategy, result: Result
     ) -> None:
         """Add the metrics to the result once, when the last reply has arrived."""
-        if self.num_awaited > 0 or not self.replies:
+        if not self.is_complete:
             return
         metrics = strategy.aggregate_evaluate(self.version, self.replies)
         self.replies = []
@@ -236,21 +245,36 @@ def _seeded_sampling(
 
 
 def _list_resting_nodes(grid: Grid, *, has_begun: bool, is_stuck: bool) -> set[int]:
-    """Return the barred nodes, and those that have used up their byte limits.
+    """Return the nodes that have used up their byte limits.
 
     Limits are per version, which ``has_begun`` with its first job. If the run
     ``is_stuck``, only these nodes can complete the version.
     """
-    if not isinstance(grid, CompressedGrid):
+    if not isinstance(grid, CompressedGrid) or not has_begun:
         return set()
     with grid._run.lock:
-        barred = grid._run_state.registry.list_barred()
         limits, round_ = grid._run.outbox.limits, grid._counter.round
-        spent = limits.list_spent_nodes(round_) - barred if has_begun else set()
+        spent = limits.list_spent_nodes(round_)
         if spent and is_stuck:
             limits.renew_limits(round_)
-            return barred
-    return barred | spent
+            return set()
+    return spent
+
+
+def has_enough_nodes(grid: Grid, nodes: Collection[int], minimum: int) -> bool:
+    """Return whether the nodes that a grid has just listed reach a minimum."""
+    if isinstance(grid, CompressedGrid):
+        return grid._run_state.registry.exclusions.has_enough(nodes, minimum)
+    return len(nodes) >= minimum
+
+
+def _withhold_if_skewed(grid: Grid, evaluation: _Evaluation) -> None:
+    """Replace the results by errors, if lagging models have left too few of them."""
+    if isinstance(grid, CompressedGrid) and evaluation.is_complete:
+        with grid._run.lock:
+            reason = grid._run.outbox.limits.explain_skew(evaluation.nodes)
+        if reason is not None:
+            evaluation.replies = [error_reply(r, reason) for r in evaluation.replies]
 
 
 def run_versions(
@@ -295,7 +319,8 @@ def run_versions(
                 messages += strategy.configure_evaluate(
                     version, progress.arrays, plan.evaluate_config, plan.grid
                 )
-            evaluation = _Evaluation(version, num_awaited=len(messages))
+            nodes = [message.metadata.dst_node_id for message in messages]
+            evaluation = _Evaluation(version, nodes, num_awaited=len(nodes))
 
         # Step 2: give the latest model to the messages that wait for a busy node.
         for message in queues.queued:
@@ -343,6 +368,7 @@ def run_versions(
                     last_version = progress.round  # clients have yet to evaluate it
 
         # Step 5: record the evaluation if all its clients have replied.
+        _withhold_if_skewed(plan.grid, evaluation)
         evaluation.aggregate_if_complete(strategy, result)
 
     queues.close()

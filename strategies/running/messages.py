@@ -13,6 +13,7 @@ from fl_lowrank.plan.rules import Reason
 
 from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import PendingRequest
+from ..inner.noise import count_noise_clients
 from ..ledger import Purpose
 from ..messaging.in_flight import SentMessage
 from .run import Run, synchronized
@@ -50,6 +51,26 @@ def compress_messages(
     )
 
 
+def drop_excluded(
+    run: Run,
+    messages: Sequence[Message],
+    purpose: Purpose,
+    connected: Iterable[int],
+    strategy: object,
+) -> list[Message]:
+    """Check a strategy's sample, and remove its messages to excluded nodes.
+
+    Their error replies could stop the strategy.
+    """
+    exclusions = run.state.registry.exclusions
+    sample = [message.metadata.dst_node_id for message in messages]
+    noise_clients = 0
+    if purpose == "train" and exclusions.explain_absence():
+        noise_clients = count_noise_clients(strategy, rescales=True)
+    exclusions.check_sample(sample, connected, noise_clients)
+    return [m for m in messages if m.metadata.dst_node_id not in exclusions]
+
+
 @synchronized
 def compress_round(
     run: Run,
@@ -68,9 +89,10 @@ def compress_round(
     )
     if probe is not None:  # alone, so that the others still share one model
         compress_messages(run, [probe], purpose, round_)
-    return compress_messages(
-        run, [m for m in messages if m is not probe], purpose, round_
-    )
+    others = [message for message in messages if message is not probe]
+    awaited = compress_messages(run, others, purpose, round_)
+    run.outbox.limits.check_round_has_clients()
+    return awaited
 
 
 @synchronized

@@ -61,6 +61,12 @@ class Node:
         """Extend the node config, before the start."""
         self._command[-1] += f" {text}"
 
+    def restart_with(self, old: str, new: str) -> None:
+        """Replace a part of the node config, and restart the SuperNode."""
+        self.kill(permanently=True)
+        self._command[-1] = self._command[-1].replace(old, new)
+        self.start()
+
     def start(self) -> None:
         """Start the SuperNode under its supervisor loop."""
         with self.log_path.open("ab") as log:

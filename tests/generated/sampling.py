@@ -48,9 +48,10 @@ class _Sample:
     def _is_new(self, app: App) -> bool:
         if not self.checked:
             return True
-        last, names = self.checked[-1], (f.name for f in fields(App))
-        differences = sum(getattr(app, name) != getattr(last, name) for name in names)
-        return differences >= _MIN_DIFFERENCES and app not in self.checked
+        last, names = self.checked[-1], (f.name for f in fields(app))
+        differences = [getattr(app, name) != getattr(last, name) for name in names]
+        needed = min(_MIN_DIFFERENCES, len(differences) // 2)
+        return sum(differences) >= needed and app not in self.checked
 
 
 def check_sample(

@@ -209,7 +209,7 @@ def create_strategy(server: Server) -> flower.Strategy:
         "fraction_evaluate": float(app.evaluates),
         "train_metrics_aggr_fn": note_replies,
     }
-    if app.limits:  # a sampled client may have been barred
+    if app.limits:  # a sampled client may have been excluded
         options |= {f"min_{n}_nodes": 0 for n in ("evaluate", "available")}
         options |= {} if is_buffered else {"min_train_nodes": 0}
     if is_buffered:
@@ -232,7 +232,7 @@ def create_legacy_strategy(server: Server, fatal_round: int) -> legacy.Strategy:
     def personalize(pairs, clients: list[int], purpose: str, round_: int):
         by_client = {proxy.index: (proxy, ins) for proxy, ins in pairs}
         for client in clients:
-            if app.limits and client not in by_client:  # it has been barred
+            if app.limits and client not in by_client:  # it has been excluded
                 continue
             proxy, ins = by_client[client]
             config = ins.config | server.create_job(client, purpose, round_)

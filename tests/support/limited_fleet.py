@@ -10,6 +10,7 @@ from flwr.common import ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerConfig
 from flwr.server import strategy as legacy
 from flwr.server.workflow import DefaultWorkflow
+from flwr.serverapp import strategy as message_api
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressedClient, CompressionMod
@@ -19,6 +20,7 @@ from fl_lowrank.tools.testing import LoopbackGrid
 
 FRONT_ENDS = "Compressed", "CompressedGrid", "FedBuff", "legacy"
 LIMIT = 2000
+NOISE = 0.01
 BOTH = {UPLOAD_KEY: "2kB", DOWNLOAD_KEY: LIMIT}
 SHAPES = {"w0": (64, 150), "b0": (64,), "w1": (10, 64), "b1": (10,)}
 
@@ -79,6 +81,8 @@ class Fleet:
         self.models, self.errors = {}, []
         self.returns_arrays = False  # from an evaluation
         self.grid = self.strategy = None
+        self.fraction, self.wrap = 1.0, lambda inner: inner
+        self.on_round = lambda round_: None  # after each round
 
     def step(self, arrays):
         return {
@@ -163,10 +167,15 @@ class Fleet:
         grid = self.grid or self.connect()
         if inner is None:
             kind = (FedBuff, 3, 2) if front_end == "FedBuff" else ()
-            inner = self.build_strategy(*kind, fraction_evaluate=fraction)
+            options = {"fraction_evaluate": fraction}
+            if self.fraction < 1.0 and not kind:
+                options["fraction_train"] = self.fraction
+                options["min_available_nodes"] = len(self.configs)
+            inner = self.wrap(self.build_strategy(*kind, **options))
 
         def keep(round_, arrays):
             self.models[round_] = to_arrays(arrays)
+            self.on_round(round_)
 
         initial = to_record(self.model)
         if front_end == "CompressedGrid":
@@ -199,10 +208,12 @@ class Fleet:
 
         def keep(round_, parameters, config):
             self.models[round_] = dict(zip(names, parameters, strict=True))
+            self.on_round(round_)
 
         grid = self.connect(ClientApp(client_fn, mods=[self.measure, *(mods or ())]))
         initial = ndarrays_to_parameters(list(self.model.values()))
         inner = legacy.FedAvg(
+            fraction_fit=self.fraction,
             fraction_evaluate=fraction,
             min_available_clients=len(self.configs),
             initial_parameters=settings.pop("initial_parameters", initial),
@@ -210,13 +221,41 @@ class Fleet:
             on_evaluate_config_fn=lambda round_: {"server-round": round_},
             evaluate_fn=keep,
         )
-        self.strategy = Compressed(inner, seed=0, **settings)
+        settings.setdefault("exact", list(range(len(SHAPES), len(names))))
+        self.strategy = Compressed(self.wrap(inner), seed=0, **settings)
         context = Context(grid.run.run_id, 1, {}, RecordDict(), {})
         legacy_context = LegacyContext(context, ServerConfig(rounds), self.strategy)
         DefaultWorkflow(workflow)(grid, legacy_context)
         return self.strategy.ledger
 
+    def restart(self, site, config):
+        """Give a site another node config, and let it lose its state."""
+        node = self.grid.node_ids[site]
+        self.grid.forget(node)
+        self.grid.contexts[node].node_config.update(config)
+
+    def list_trainers(self, round_):
+        """Return the sites that have sent an update in a round."""
+        sites = range(len(self.configs))
+        return [i for i in sites if round_ in dict(self.sizes["up", i])]
+
     def get_usage(self):
         """Return the ledger's row of the limited site."""
         rows = {row["client"]: row for row in self.strategy.ledger.usage()}
         return rows[f"partition-{self.limited}"]
+
+
+def make_private(fleet, front_end, num_sampled):
+    """Wrap the fleet's strategy so that noise of `NOISE` swamps a single update."""
+    module = legacy if front_end == "legacy" else message_api
+    wrapper = module.DifferentialPrivacyServerSideFixedClipping
+    fleet.wrap = lambda inner: wrapper(inner, 1.0, NOISE, num_sampled)
+
+
+def list_noise_multipliers(fleet):
+    """Return the multiplier that each changed model shows, given its contributors."""
+    return [
+        np.std(change) * len(fleet.list_trainers(round_)) / NOISE
+        for round_ in list(fleet.models)[1:]
+        if (change := fleet.models[round_]["w0"] - fleet.models[round_ - 1]["w0"]).any()
+    ]

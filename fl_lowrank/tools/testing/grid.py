@@ -211,6 +211,7 @@ class LoopbackGrid(Network, Grid):
         message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
         """Return the replies that have arrived, to the given requests or to all."""
+        self.loop_clock.skip_wait()
         if message_ids is None:
             message_ids = reply_to_message_ids
         elif reply_to_message_ids is not None:

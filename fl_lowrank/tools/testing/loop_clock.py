@@ -22,15 +22,16 @@ class LoopClock:
         loop = find_polling_loop()
         return loop.deadline if loop and _find_clock() is self else math.inf
 
-    def pause(self) -> None:
-        """Pause between two polls. No further reply comes, so the wait ends."""
-        self.now = self.find_deadline()
+    def skip_wait(self) -> None:
+        """End the wait of Flower's loop after a poll, since no further reply comes."""
+        if (deadline := self.find_deadline()) < math.inf:
+            self.now = deadline
 
 
 class PulledClock(LoopClock):
     """A clock that its grid advances during a pull, to the next event."""
 
-    def pause(self) -> None:
+    def skip_wait(self) -> None:
         """Do nothing, since the next pull waits."""
 
 
@@ -49,7 +50,7 @@ def _sleep(seconds: float) -> None:
     if (clock := _find_clock()) is None:
         time.sleep(seconds)
     else:
-        clock.pause()
+        clock.skip_wait()
 
 
 vars(import_module(LOOP_MODULE)).update(monotonic=_monotonic, sleep=_sleep)

@@ -21,7 +21,7 @@ def check_limits(app: App) -> Iterator[str]:
         yield "several rounds in a version"
         return
     if any("no longer sampled" in text for text in record.warnings):
-        yield "barred client"
+        yield "excluded client"
     for limit in app.limits:
         jobs = [job for job in record.sent_jobs if job.client == limit.client]
         for direction, size in ("up", limit.up), ("down", limit.down):

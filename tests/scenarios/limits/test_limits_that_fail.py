@@ -25,7 +25,7 @@ from tests.support.limited_fleet import (
 )
 
 
-def read_bar(caplog):
+def read_exclusion(caplog):
     """Return the server's only warning about the limited client."""
     own = (text for text in caplog.messages if text.startswith("Compressed"))
     (text,) = (text for text in own if "no longer sampled" in text)
@@ -44,6 +44,8 @@ def read_sufficient_limit(text):
         ("20kB", 20000),
         ("20 KiB", 20480),
         ("1.5MB", 1_500_000),
+        ("20K", 20000),
+        ("1.1MiB", 1_153_433),
         (None, 0),
     ],
 )
@@ -52,7 +54,8 @@ def test_a_limit_may_have_a_unit(value, expected):
 
 
 @pytest.mark.parametrize(
-    "value", ["20,000", "20.000", "20kbit", "1%", "inf", "", 20, 0, -1, True]
+    "value",
+    ["20,000", "20.000", "20kbit", "20Mb", "1.500MB", "1%", "inf", "", 20, 0, -1, True],
 )
 def test_a_bad_argument_raises_at_once(value):
     with pytest.raises(SettingError, match="upload_limit: expected bytes per round"):
@@ -85,16 +88,18 @@ def test_lossless_arrays_that_do_not_fit_end_the_sampling(front_end, key, caplog
     model = draw_model(channels=600)
     fleet = Fleet({key: LIMIT}, model=model)
     fleet.run(6, front_end, evaluates=False)
-    text = read_bar(caplog)
+    text = read_exclusion(caplog)
     assert "partition-2" in text
     assert "lossless arrays" in text
     assert len(fleet.sizes["down", 2]) == len(fleet.errors) == 1
     assert len(fleet.sizes["up", 2]) == (key == DOWNLOAD_KEY)
 
     sufficient = read_sufficient_limit(text)
-    assert 4800 < sufficient < 5800
+    assert 5800 < sufficient < 9000  # 4800 bytes are statistics
+    caplog.clear()
     fleet = Fleet({key: sufficient}, model=model)
     fleet.run(6, evaluates=False)
+    assert "a fifth" not in caplog.text
     assert len(fleet.sizes["up", 2]) == 6
 
 
@@ -104,8 +109,8 @@ def test_no_uncompressed_model_exceeds_a_limit(front_end, caplog):
     fleet.run(3, front_end, downlink=None)
     assert not fleet.sizes["down", 2]
     assert len(fleet.sizes["up", 0]) >= 2
-    assert "downlink=None" in read_bar(caplog)
-    fleet = Fleet({DOWNLOAD_KEY: read_sufficient_limit(read_bar(caplog))})
+    assert "downlink=None" in read_exclusion(caplog)
+    fleet = Fleet({DOWNLOAD_KEY: read_sufficient_limit(read_exclusion(caplog))})
     fleet.run(3, front_end, downlink=None, evaluates=False)
     assert len(fleet.sizes["up", 2]) >= 2
 
@@ -115,7 +120,7 @@ def test_secure_aggregation_goes_on_without_the_client(key, caplog):
     fleet = Fleet({key: LIMIT}, count=4)
     mods = [CompressionMod(), secaggplus_mod]
     fleet.run(4, "legacy", workflow=SecAggPlusWorkflow(3, 2), mods=mods)
-    assert "secure aggregation" in read_bar(caplog)
+    assert "secure aggregation" in read_exclusion(caplog)
     assert len(fleet.sizes["down", 3]) == (key == DOWNLOAD_KEY)
     assert measure_distance(fleet.models[4], fleet.models[3]) > 0.0
 
@@ -130,7 +135,7 @@ def test_without_registration_only_an_upload_limit_can_be_kept(caplog):
     fleet.run(3, "legacy", registration=False)
     assert len(fleet.sizes["down", 2]) == 1
     assert not fleet.sizes["up", 2]
-    assert "registration=False" in read_bar(caplog)
+    assert "registration=False" in read_exclusion(caplog)
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
@@ -140,7 +145,7 @@ def test_a_run_without_compression_stops_sending(front_end, key, caplog):
     fleet.run(3, front_end, evaluates=False, uplink=None)
     assert len(fleet.sizes["down", 2]) == 1
     assert not fleet.sizes["up", 2]
-    assert read_sufficient_limit(read_bar(caplog)) > 41_000
+    assert read_sufficient_limit(read_exclusion(caplog)) > 41_000
 
 
 def test_a_plain_server_gets_an_error_in_the_place_of_a_large_reply():

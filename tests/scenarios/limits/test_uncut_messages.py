@@ -92,6 +92,6 @@ def test_a_decentralized_run_fits_or_goes_on_without_the_node(direction, caplog)
         ([{}, {}, {}, {UPLOAD_KEY: "20,000"}], "invalid node config"),
     ],
 )
-def test_a_decentralized_run_does_not_wait_for_barred_nodes(configs, reason):
+def test_a_decentralized_run_does_not_wait_for_excluded_nodes(configs, reason):
     with pytest.raises(ProtocolError, match=f"cannot take part.*{reason}"):
         run_graph(configs)

@@ -112,8 +112,8 @@ def test_a_limit_that_never_binds_changes_nothing(front_end):
 
 def test_a_cut_delta_reaches_no_other_client():
     free, limited = Fleet({}), Fleet({DOWNLOAD_KEY: 600})
-    free.run(1)
-    limited.run(1)
+    free.run(2, evaluates=False)
+    limited.run(2, evaluates=False)
     assert limited.sizes["down", 0] == free.sizes["down", 0]
 
 
@@ -208,7 +208,7 @@ def test_a_whole_model_is_exempt_and_logged_once(caplog):
     assert fleet.get_usage()["exempt_down"] == sum(whole)
     assert fleet.get_usage()["largest_down"] <= LIMIT
     assert len(fleet.received["train", 2]) == 5
-    (text,) = (text for text in caplog.messages if "exempt" in text)
+    (text,) = (text for text in caplog.messages if "is exempt" in text)
     assert "initial_arrays" in text
 
 
@@ -255,8 +255,9 @@ def test_no_client_evaluates_a_model_that_is_far_from_the_global_one(limit):
     for round_, arrays in evaluated.items():
         way = measure_distance(fleet.models[round_], fleet.model)
         assert measure_distance(arrays, fleet.models[round_]) < 0.2 * way
-    assert len(fleet.errors) == 12 - len(evaluated)
-    assert all("would mislead" in reason for reason in fleet.errors)
+    assert fleet.received["evaluate", 0].keys() == evaluated.keys()
+    assert len(fleet.errors) == 3 * (12 - len(evaluated))
+    assert all("would misrepresent" in reason for reason in fleet.errors)
     assert len(fleet.received["train", 2]) == 12
 
 

@@ -374,7 +374,7 @@ def test_only_a_long_silence_causes_a_warning(
     """A client process needs a few seconds to start."""
     now = [100.0]
     monkeypatch.setattr(registry_module.time, "monotonic", lambda: now[0])
-    lost = {(1, i): Fault(reply=LOST) for i in range(3)}
+    lost = {(exchange, i): Fault(reply=LOST) for exchange in (1, 2) for i in range(3)}
     grid = grid_of(3, faults=ScriptedFaults(lost))
     registrar = Registrar(ClientRegistry())
     with logged() as lines:
@@ -383,6 +383,8 @@ def test_only_a_long_silence_causes_a_warning(
             assert registrar.available_nodes(grid, FID, 600.0) == []
             assert len(lines) == num_lines
     assert "none of 3 nodes registered (no answer within 40 s)" in lines[0]
+    now[0] = 210.0  # the third request is due
+    assert registrar.available_nodes(grid, FID, 600.0) == grid.node_ids
 
 
 def test_a_poll_does_not_read_the_records_of_departed_nodes() -> None:

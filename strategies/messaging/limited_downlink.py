@@ -68,7 +68,7 @@ class LimitedRoute:
             chosen = min(chosen, smaller, key=lambda c: c.message.size)
         if chosen.message.size > allowance.room:
             cutter = None if base is None else Cutter.start_from(sender, base)
-            if self._has_server_cause(base):
+            if cutter is None and self._has_server_cause():
                 allowance.renew_model()
             elif cutter is None or sender.cause is Cause.CLIENTS_FAILED:
                 allowance.is_exempt = True
@@ -98,17 +98,17 @@ class LimitedRoute:
             self.server.record_encoding(self.client, chosen.encoding, sender)
         return chosen.message
 
-    def _has_server_cause(self, base: Reference | None) -> bool:
-        """Return whether the client needs a whole model only because of the server.
+    def _has_server_cause(self) -> bool:
+        """Return whether a whole model is needed although the client holds its own.
 
-        This is the one place for such causes. The server has then dropped the reference
-        of a client that still holds it, as after an eviction or on a full disk.
+        The app has then restarted the training, or the server has dropped the client's
+        reference, as after an eviction or on a full disk.
         """
         record = self.before
         has_failed = record.pause > 0 or record.backoff.pause > 0
         if has_failed or self.sender.cause is Cause.CLIENTS_FAILED:
             return False
-        return self.allowance.holds_model and base is None
+        return self.allowance.holds_model
 
     def _find_base(self) -> Reference | None:
         """Return the client's reference; None if either side has none to build on."""

@@ -1,13 +1,15 @@
 """A limit holds whatever happens on the server, and never falsifies a result."""
 
+import numpy as np
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients.limits import Limits
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE, ReferenceStore
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
 from fl_lowrank.tools.testing import LOST, Fault, ScriptedFaults
-from tests.support.limited_fleet import FRONT_ENDS, LIMIT, Fleet
+from tests.support.limited_fleet import FRONT_ENDS, LIMIT, Fleet, to_record
 from tests.support.small_runs import run_state_of
 
 MODEL_BYTES = 41_256
@@ -46,6 +48,24 @@ def test_a_full_disk_costs_one_whole_model_in_ten_rounds(
     own = (text for text in caplog.messages if text.startswith("Compressed"))
     assert sum("only once in 10 rounds" in text for text in own) == 1
     assert fleet.list_trainers(7) == [0, 1]
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid"])
+@pytest.mark.quick_cases("Compressed")
+def test_restarts_cost_one_whole_model_in_ten_rounds(front_end):
+    fleet = Fleet()
+
+    class Returning(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            if server_round in {4, 7}:
+                arrays = to_record(fleet.model)
+            return super().configure_train(server_round, arrays, config, grid)
+
+    fleet.run(15, front_end, inner=Returning(fraction_evaluate=0.0))
+    assert list_excesses(fleet) == [1, 4, 14]
+    received = fleet.received["train", fleet.limited]
+    assert list(received) == [1, 2, 3, 4, 5, 6, 14, 15]
+    np.testing.assert_allclose(received[14]["w0"], fleet.models[13]["w0"], atol=0.05)
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)

@@ -283,9 +283,9 @@ def test_a_second_message_and_a_query_get_what_is_left_of_the_round():
 
     def send(round_, kind="train"):
         config = ConfigRecord({"server-round": round_})
-        content = RecordDict(
-            {"arrays": to_record(draw_model(round_)), "config": config}
-        )
+        other = draw_model(round_)
+        model = {name: x + 0.1 * other[name] for name, x in fleet.model.items()}
+        content = RecordDict({"arrays": to_record(model), "config": config})
         (reply,) = grid.send_and_receive(
             [Message(content, fleet.grid.node_ids[0], kind)]
         )

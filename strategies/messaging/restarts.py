@@ -22,6 +22,8 @@ from fl_lowrank.sampling import Projections
 _MAX_MODELS = 4096
 #: Beside its client's own series, a model is compared with so many of the latest ones.
 _MAX_COMPARISONS = 8
+#: A series remembers so many arrays beside its last model's, as of other submodels.
+_MAX_OTHER_ARRAYS = 1024
 
 
 class Place(NamedTuple):
@@ -40,7 +42,8 @@ class RestartTracker:
     positions : dict
         The position of each model, by the beginning of its digest.
     series : dict
-        The last arrays of each series that a client is still on, the latest last.
+        The last arrays of each series that a client is still on, the latest last. Their
+        keys include the shape, since arrays of different shapes cannot be compared.
     clients : dict
         The place of the model that each client was last sent to train.
     latest : Place
@@ -85,7 +88,8 @@ class RestartTracker:
             used = {self.latest.series, *(p.series for p in self.clients.values())}
             self.series = {i: x for i, x in self.series.items() if i in used}
         self.has_several |= bool(self._places)
-        position, last = self._find_position(target), self.series[self.latest.series]
+        position = self._find_position(target)
+        last = self._select_arrays(self.latest.series, target)
 
         if position < self.latest.position and not self.has_several:
             series = None
@@ -102,9 +106,20 @@ class RestartTracker:
             self.has_several = True
 
         self.trained |= {n for n, move in target.measure_moves(last).items() if move}
-        self.series[series] = {**self.series.pop(series, {}), **target.projections}
+        self._extend_series(series, target)
         self.latest = self._places[_abbreviate(target.model)] = Place(series, position)
         return is_new
+
+    def _select_arrays(self, series: int, target: Target) -> Projections:
+        """Return a series' arrays that have the names and shapes of a model's."""
+        arrays = self.series[series]
+        keys = _label_arrays(target).items()
+        return {name: arrays[key] for name, key in keys if key in arrays}
+
+    def _extend_series(self, series: int, target: Target) -> None:
+        new = {key: target.projections[n] for n, key in _label_arrays(target).items()}
+        others = [x for x in self.series.pop(series, {}).items() if x[0] not in new]
+        self.series[series] = dict(others[-_MAX_OTHER_ARRAYS:]) | new
 
     def _find_position(self, target: Target) -> int:
         positions = self.positions
@@ -122,7 +137,8 @@ class RestartTracker:
         recent = [*reversed(self.series)][:_MAX_COMPARISONS]
         candidates = [own, *recent] if self.has_several else [*recent, own]
         for series in dict.fromkeys(candidates):
-            if not is_unrelated(target, target.measure_moves(self.series[series])):
+            moves = target.measure_moves(self._select_arrays(series, target))
+            if not is_unrelated(target, moves):
                 return series
         moves = target.measure_moves(mean_reply)
         return candidates[0] if moves and not is_unrelated(target, moves) else None
@@ -164,6 +180,10 @@ class RestartTracker:
             stored["several"],
             stored["num_series"],
         )
+
+
+def _label_arrays(target: Target) -> dict[str, str]:
+    return {name: f"{name} {[*x.shape]}" for name, x in target.lossy.items()}
 
 
 def _abbreviate(model: Model) -> str:

@@ -3,7 +3,7 @@
 import math
 
 from fl_lowrank.flower.socket_bytes import estimate_plain_overhead
-from fl_lowrank.strategies.ledger.rows import DIRECTIONS
+from fl_lowrank.strategies.ledger import DIRECTIONS
 
 from .summary import FLOAT32_BYTES, Summary
 

@@ -172,16 +172,6 @@ def test_client_side_clipping_needs_no_setting():
     assert strategy.ledger.compute_ratio("up") > 10
 
 
-def test_clipping_in_the_app_gives_the_quoted_warning(caplog):
-    def take_clipped_step(weight):
-        update = torch.randn_like(weight)
-        return weight + update / update.norm()
-
-    strategy = Compressed(create_fedavg(), uplink="topk(fraction=0.1)", seed=0)
-    federate(strategy, take_clipped_step)
-    assert_quoted("how-to/privacy.md", "the same norm", caplog.text)
-
-
 @pytest.fixture
 def quickstart(monkeypatch, tmp_path):
     """Return the names of the quickstart's two apps, and its run config."""

@@ -42,7 +42,6 @@ APPS_BY_RULE: dict[str, SearchStrategy[App]] = {
     "opaque": _draw_with({"strategy": "custom"}, role="text"),
     "integer": _draw_with(dtype="int64"),
     "statistic": _draw_with(role="statistic", behavior="variances"),
-    "appended": _draw_with({"front_end": "legacy"}, role="new"),
     "listed": _draw_with(role="exact"),
     "reshaped": _draw_with(role="flattened"),
     "new": _draw_with(role="new"),

@@ -154,5 +154,5 @@ def test_the_inserted_faults_still_fit_the_code() -> None:
 def test_every_array_rule_has_a_sample() -> None:
     rules = list(Reason)
     array_rules = rules[: rules.index(Reason.DEFAULT) + 1]
-    # The rule for pruned arrays applies only between different releases.
-    assert {*APPS_BY_RULE, "huge", "pruned"} == set(map(str, array_rules))
+    # No generated server appends arrays to its model; tests/legacy/test_arrays.py does.
+    assert {*APPS_BY_RULE, "huge", "appended"} == set(map(str, array_rules))

@@ -1,4 +1,4 @@
-"""Strategies for which the manual recommends ``feedback="plain"``."""
+"""Strategies that use individual updates, with ``feedback="plain"``."""
 
 from functools import partial
 from typing import Any

@@ -49,8 +49,11 @@ def match_stored_feedback(
         return settings.feedback
     if stored == str(fitted):
         return fitted
-    is_replaced = settings.is_clipped and settings.arguments.feedback is None
-    if is_replaced and stored == "plain":  # an earlier release's default
+    earlier_defaults = {
+        "plain": settings.is_clipped,
+        "ef": not settings.feedback.has_memory,  # as with Krum
+    }
+    if settings.arguments.feedback is None and earlier_defaults.get(named(stored).name):
         return named(stored)
     msg = (
         f'{settings.who}: {settings.resume} was written with feedback="{stored}", '

@@ -5,7 +5,7 @@ import hashlib
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord, RecordDict
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, Krum
 
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
@@ -214,3 +214,25 @@ def test_the_savings_return_after_two_separate_failures_of_all_clients():
     ledger = Federation(train=step).run(20).ledger
     calm = Federation().run(20).ledger
     assert ledger.round(20)["bytes_down"] < 1.5 * calm.round(20)["bytes_down"]
+
+
+@pytest.mark.parametrize(
+    ("base", "settings", "expected"),
+    [
+        (Krum, {}, "plain"),
+        (Krum, {"feedback": "ef"}, "ef"),
+        (Krum, {"uplink": "topk(fraction=0.1)"}, "ef"),
+        (Krum, {"preset": "compact"}, "ef"),
+        (FedMedian, {}, "ef"),
+    ],
+)
+def test_the_default_feedback_of_robust_strategies(base, settings, expected):
+    run = Federation(base=base).run(1, **settings)
+    assert run.requests[1, 0].feedback.startswith(expected)
+
+
+@pytest.mark.ci
+def test_krum_resumes_with_the_error_feedback_of_an_earlier_default(tmp_path):
+    path = tmp_path / "run.ckpt"
+    run = Federation(base=Krum).run(1, feedback="ef", checkpoint=path)
+    assert run.run(2, resume=path).requests[2, 0].feedback.startswith("ef")

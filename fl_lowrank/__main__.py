@@ -153,7 +153,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _announce_pytorch()
         return int(import_module("fl_lowrank.compare.command").main(arguments[1:]))
     if arguments and arguments[0] == "usage":
-        usage = import_module("fl_lowrank.strategies.usage_command")
+        package = import_module("fl_lowrank.strategies")  # before any of its modules
+        usage = import_module(f"{package.__name__}.usage_command")
         return int(usage.main(arguments[1:]))
     if arguments and arguments[0] == "simulate":
         return _simulate(arguments[1:])

@@ -33,8 +33,7 @@ from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import MOMENTS_KEY, Reply, Request
 
 from ..incoming.matching import NO_REQUEST, PendingRequest
-from ..ledger import Direction, Entry, MessageContext
-from ..ledger.rows import DIRECTIONS
+from ..ledger import DIRECTIONS, Direction, Entry, MessageContext
 from .allowance import Allowance, is_skewed
 from .plain_downlink import Batch
 from .run_state import RunState

@@ -4,8 +4,12 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
+
+import numpy as np
 
 from tests.generated.app import RESTARTS
+from tests.generated.behaviors import to_real
 from tests.generated.properties.compare import may_be_delta
 from tests.generated.record import Call, Record
 
@@ -45,6 +49,23 @@ def _compute_typical(numbers: list[int]) -> float:
     return math.exp(logarithm)
 
 
+def _list_restarts(record: Record) -> list[int]:
+    """Return the rounds whose model abandons the training, as a harsh clamp may."""
+    if record.app.edit != "clamp":
+        return [3] if record.app.edit in RESTARTS else []
+    floats = [i for i, spec in enumerate(record.app.arrays) if spec.is_float]
+    models = {call.round: call.sent for call in record.trainings}
+
+    def is_unrelated(old, new):
+        names = [i for i in floats if i in old and old[i].shape == new[i].shape]
+        move = sum(
+            np.linalg.norm(to_real(new[i]) - to_real(old[i])) ** 2 for i in names
+        )
+        return move > 1.25 * sum(np.linalg.norm(to_real(new[i])) ** 2 for i in names)
+
+    return [r for (_, a), (r, b) in pairwise(models.items()) if is_unrelated(a, b)]
+
+
 def list_turns(record: Record) -> Iterator[Turn]:
     """Follow the commits, rollbacks and resets that the manual describes."""
     app = record.app
@@ -52,15 +73,14 @@ def list_turns(record: Record) -> Iterator[Turn]:
     reported = defaultdict[int, list[int]](list)  # the examples of accepted replies
     deltas: set[Call] = set()  # the calls whose replies may have counted as deltas
     bases: dict[Call, Call | None] = {}  # the state from which each call has started
+    restarts = [] if app.is_stateful else _list_restarts(record)
     reset_after = None  # the round in which the server has learned of such a loss
     for call in record.trainings:
         client = call.client
         if reset_after is not None and call.round != reset_after:
             members, reset_after = {}, None
-        is_abandoned = (
-            client in members and members[client].call.round <= 2 < call.round
-        )
-        if app.edit in RESTARTS and is_abandoned and not app.is_stateful:
+        since = members[client].call.round if client in members else call.round
+        if any(since < round_ <= call.round for round_ in restarts):
             del members[client]
         # A node can commit its last update or roll it back, and has no other state.
         stored = call.last_saved, bases.get(call.last_saved)

@@ -61,7 +61,7 @@ def project_array(x: NDArray[Any]) -> Entries:
     with np.errstate(over="ignore", invalid="ignore"):
         sums = np.einsum("i,ij", _draw_signs(count), rows, dtype=np.float64)
         sums[:extra] += flat[:extra]
-    return np.where(np.isfinite(sums), sums, 0.0)
+    return np.asarray(np.where(np.isfinite(sums), sums, 0.0))
 
 
 @lru_cache(maxsize=64)

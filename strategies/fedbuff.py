@@ -302,8 +302,8 @@ class FedBuff(FedAvg):
         train_config: ConfigRecord | None = None,
         evaluate_config: ConfigRecord | None = None,
         evaluate_fn: EvaluateFn | None = None,
-        *,
         should_stop: ShouldStop | None = None,
+        *,
         progress: TrainingProgress | None = None,
     ) -> Result:
         """Train until ``num_rounds`` new versions of the global model exist.

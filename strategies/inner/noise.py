@@ -14,7 +14,7 @@ def _list_noisy_layers(strategy: object) -> list[Any]:
         layer
         for layer in layers
         if isinstance(getattr(layer, "num_sampled_clients", None), int)
-        and getattr(layer, "noise_multiplier", 0)
+        and getattr(layer, "noise_multiplier", None)
     ]
 
 

@@ -52,6 +52,7 @@ LEGACY = (
     "compare/legacy.py",
     "tests/compare/",
     "tests/legacy/",
+    "tests/strategies/nodes/test_legacy_",
     "tests/support/legacy_",
     "tests/clients/test_first_copies.py",
     "tests/clients/test_reply_names.py",

@@ -52,11 +52,12 @@ def _count_dense_reply(app: App, call: Call) -> int:
         for model in (call.received, trained)
     )
     if sent == returned:
-        # The server assumes that the same arrays are equal as in the request.
-        pairs = call.sent.items()
-        return _count_dense_bytes(
-            {i: x.astype(call.received[i].dtype) for i, x in pairs}
-        )
+        # Only arrays that were equal in the request, and still are, count once.
+        distinct = {
+            (x.dtype, x.shape, x.tobytes(), trained[i].tobytes()): call.received[i]
+            for i, x in call.sent.items()
+        }
+        return sum(x.nbytes for x in distinct.values())
     old = {i: x for i, x in call.received.items() if x.dtype.kind == "f"}
     return sum(
         y.size * (old.get(i, y) if y.dtype.kind == "f" else y).itemsize

@@ -88,6 +88,7 @@ class TimedGrid(LoopbackGrid):
 
     @now.setter
     def now(self, seconds: float) -> None:
+        """Move the virtual clock."""
         self.loop_clock.now = seconds
 
     @synchronized

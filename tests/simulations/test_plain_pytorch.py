@@ -122,6 +122,7 @@ def test_a_row_of_the_summary_follows_from_the_rounds(tmp_path, capsys, monkeypa
         "downlink_ratio": dense_down / (down + add("bytes_down_evaluate")),
         "total_ratio": (dense_up + dense_down) / (up + down + evaluation),
         "final_accuracy": lines[-1]["accuracy"],
+        **{"message_bytes": up / (6 * 2), "target_bytes": "", "method": ""},
     }
     for key in "accuracy", "balanced_accuracy", "loss":
         count, factor, unit = (1, 1, "") if key == "loss" else (5, 100, "_points")

@@ -1,14 +1,12 @@
-"""Two kinds of app whose training undoes the downlink's error.
+"""An app whose training undoes the downlink's error.
 
-``python -m benchmarks.limits frozen`` trains a head on a frozen backbone that clients
-load themselves. ``python -m benchmarks.limits regression`` trains a linear model that
-clients nearly solve in each round. Both compare some settings with plain Flower.
+``python -m benchmarks.limits`` trains a linear model that clients nearly solve in each
+round, and compares some settings with plain Flower.
 """
 
 import argparse
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
@@ -23,17 +21,13 @@ from fl_lowrank.tools.testing import LoopbackGrid
 
 from .manual.results import SEEDS, TIMES, format_mean, format_table
 
-_NUM_SAMPLED, _NUM_ROUNDS = 3, 8
-#: With so many clients, few train twice and can notice that they keep an array.
-_NUM_RARE_CLIENTS = 100
+_NUM_CLIENTS, _NUM_ROUNDS = 3, 8
 _NUM_INPUTS, _NUM_EXAMPLES, _BATCH_SIZE = 256, 512, 64
 
 type _Model = dict[str, torch.Tensor]
 #: The arguments of `Compressed`; None for plain Flower.
 type _Settings = Mapping[str, Any] | None
 
-PERSONAL = {"personal": ["backbone.*"]}
-EXACT = {"exact": ["backbone.*"]}
 PRECISE = {"preset": "precise"}
 
 
@@ -49,12 +43,9 @@ def _federate(
     initial: _Model,
     train: Callable[[_Model, int], _Model],
     settings: _Settings,
-    num_clients: int,
-    client_arrays: _Model | None = None,
 ) -> tuple[_Model, LoopbackGrid]:
     """Run FedAvg, in which each client calls ``train(model, partition)``."""
-    mod = CompressionMod(initial_arrays=client_arrays)
-    app = ClientApp(mods=[] if settings is None else [mod])
+    app = ClientApp(mods=[] if settings is None else [CompressionMod()])
 
     @app.train()
     def reply(message: Message, context: Context) -> Message:
@@ -64,8 +55,8 @@ def _federate(
         content = RecordDict({"arrays": ArrayRecord(trained), "metrics": metrics})
         return Message(content, reply_to=message)
 
-    grid = LoopbackGrid(app, num_clients)
-    inner = FedAvg(fraction_train=_NUM_SAMPLED / num_clients, fraction_evaluate=0.0)
+    grid = LoopbackGrid(app, _NUM_CLIENTS)
+    inner = FedAvg(fraction_evaluate=0.0)
     strategy = inner if settings is None else Compressed(inner, seed=0, **settings)
     result = strategy.start(grid, ArrayRecord(initial), _NUM_ROUNDS)
     return result.arrays.to_torch_state_dict(), grid
@@ -85,30 +76,9 @@ def _fit_linear(weight: torch.Tensor, x: torch.Tensor, y: torch.Tensor) -> torch
 def _draw_data(seed: int, num_outputs: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Return inputs and noisy linear targets: three training sets and a test set."""
     torch.manual_seed(seed)
-    x = torch.randn(_NUM_SAMPLED + 1, _NUM_EXAMPLES, _NUM_INPUTS)
+    x = torch.randn(_NUM_CLIENTS + 1, _NUM_EXAMPLES, _NUM_INPUTS)
     y = x @ torch.randn(_NUM_INPUTS, num_outputs) / 16
     return x, y + 0.1 * torch.randn_like(y)
-
-
-def run_frozen(seed: int, settings: _Settings, *, declares: bool = False) -> Outcome:
-    """Measure how far the server's frozen backbone moves, relative to its norm.
-
-    A client that ``declares`` its backbone passes it as ``initial_arrays``.
-    """
-    x, y = _draw_data(seed, 32)
-    backbone = torch.randn(_NUM_INPUTS, _NUM_INPUTS) / 16
-    own = {"backbone.weight": backbone}
-
-    def train(model: _Model, partition: int) -> _Model:
-        i = partition % _NUM_SAMPLED
-        return own | {"head": _fit_linear(model["head"], x[i] @ backbone, y[i])}
-
-    initial = own | {"head": torch.randn(_NUM_INPUTS, 32) / 16}
-    final, grid = _federate(
-        initial, train, settings, _NUM_RARE_CLIENTS, own if declares else None
-    )
-    change = (final["backbone.weight"] - backbone).norm() / backbone.norm()
-    return Outcome(float(change), grid.bytes_up, grid.bytes_down)
 
 
 def run_regression(seed: int, settings: _Settings, num_outputs: int = 4096) -> Outcome:
@@ -119,7 +89,7 @@ def run_regression(seed: int, settings: _Settings, num_outputs: int = 4096) -> O
         return {"weight": _fit_linear(model["weight"], x[i], y[i])}
 
     initial = {"weight": torch.empty(_NUM_INPUTS, num_outputs).uniform_(-1, 1) / 16}
-    final, grid = _federate(initial, train, settings, _NUM_SAMPLED)
+    final, grid = _federate(initial, train, settings)
     loss = mse_loss(x[-1] @ final["weight"], y[-1])
     return Outcome(float(loss), grid.bytes_up, grid.bytes_down)
 
@@ -133,21 +103,6 @@ def _format_ratios(plain: Sequence[Outcome], runs: Sequence[Outcome]) -> list[st
     up = sum(x.bytes_up for x in plain) / sum(x.bytes_up for x in runs)
     down = sum(x.bytes_down for x in plain) / sum(x.bytes_down for x in runs)
     return [f"{up:.1f}{TIMES}", f"{down:.1f}{TIMES}"]
-
-
-def tabulate_frozen(seeds: Sequence[int]) -> str:
-    """Return the backbone's change and the compression ratios, for each setting."""
-    plain, rows = [run_frozen(seed, None) for seed in seeds], []
-    cases = [({}, False), (PERSONAL, False), (PERSONAL, True), (EXACT, False)]
-    for settings, declares in cases:
-        runs = [run_frozen(seed, settings, declares=declares) for seed in seeds]
-        label = _format_settings(settings)
-        if declares:
-            label += ", and the backbone in `initial_arrays`"
-        change = fmean(run.error for run in runs)
-        rows.append((label, f"{change:.1%}", *_format_ratios(plain, runs)))
-    headings = "Settings", "Change of the backbone", "Uplink ratio", "Downlink ratio"
-    return format_table(headings, rows)
 
 
 def tabulate_regression(seeds: Sequence[int]) -> str:
@@ -166,16 +121,14 @@ def tabulate_regression(seeds: Sequence[int]) -> str:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Print the table of one app."""
-    tables = {"frozen": tabulate_frozen, "regression": tabulate_regression}
+    """Print the table."""
     parser = argparse.ArgumentParser("python -m benchmarks.limits", description=__doc__)
-    parser.add_argument("app", choices=tables)
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS[:3])
     args = parser.parse_args(arguments)
     if len(args.seeds) == 1:
         parser.error("expected two or more seeds for a standard error, found one")
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    print(tables[args.app](args.seeds))
+    print(tabulate_regression(args.seeds))
 
 
 if __name__ == "__main__":

@@ -64,6 +64,7 @@ class RestartTracker:
     _num_series: int = 1
     _round: int = 0
     _places: dict[str, Place] = field(default_factory=dict)  # of that round's models
+    _offers: dict[str, Place] = field(default_factory=dict)  # by client
 
     def is_placed(self, model: Model, round_: int) -> bool:
         """Return whether `place_model` has seen a model in this round."""
@@ -84,7 +85,7 @@ class RestartTracker:
         that ``is_refactored``, continues the training however far it has moved.
         """
         if round_ != self._round:
-            self._round, self._places = round_, {}
+            self._round, self._places, self._offers = round_, {}, {}
             used = {self.latest.series, *(p.series for p in self.clients.values())}
             self.series = {i: x for i, x in self.series.items() if i in used}
         self.has_several |= bool(self._places)
@@ -143,18 +144,22 @@ class RestartTracker:
         moves = target.measure_moves(mean_reply)
         return candidates[0] if moves and not is_unrelated(target, moves) else None
 
-    def restarts(self, client: str, model: Model) -> bool:
-        """Return whether a client must forget its past before it trains a model.
+    def offer_model(self, client: str, model: Model) -> None:
+        """Note which model of this round a client is about to be sent for training."""
+        self._offers[client] = self._places[_abbreviate(model)]
+
+    def restarts(self, client: str) -> bool:
+        """Return whether a client must forget its past to train the offered model.
 
         A client that has not trained yet may have evaluated the abandoned models.
         """
-        place = self._places[_abbreviate(model)]
+        place = self._offers[client]
         own = self.clients.get(client, place if self.has_several else Place())
         return place.series != own.series or place.position < own.position
 
-    def record_request(self, client: str, model: Model) -> None:
-        """Record that a client has been sent a model of this round to train."""
-        self.clients[client] = self._places[_abbreviate(model)]
+    def record_request(self, client: str) -> None:
+        """Record that a client has been sent the offered model."""
+        self.clients[client] = self._offers[client]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""

@@ -1,4 +1,4 @@
-"""The limitations in docs/guide/limits.md exist, and their settings remove them."""
+"""A limitation in docs/guide/limits.md costs little, also with its setting."""
 
 import numpy as np
 import pytest
@@ -6,15 +6,6 @@ import pytest
 from benchmarks import limits
 
 pytestmark = pytest.mark.ci
-
-
-def test_the_defaults_change_a_backbone_that_clients_load_themselves():
-    assert 0.0 < limits.run_frozen(0, {}).error < 0.01
-
-
-@pytest.mark.parametrize("settings", [limits.PERSONAL, limits.EXACT], ids=str)
-def test_a_listed_backbone_stays_unchanged(settings):
-    assert limits.run_frozen(0, settings).error == 0.0
 
 
 def test_a_nearly_solved_task_has_the_loss_of_plain_flower():

@@ -201,4 +201,5 @@ def test_a_checkpoint_of_release_0_23_knows_its_first_model():
     for target in first, later:
         tracker = RestartTracker.from_state_dict(stored)
         tracker.place_model(target, 5, "a", {}, is_refactored=False)
-        assert tracker.restarts("a", target.model) == (target is first)
+        tracker.offer_model("a", target.model)
+        assert tracker.restarts("a") == (target is first)

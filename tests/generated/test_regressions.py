@@ -431,7 +431,6 @@ def test_a_run_recovers_after_all_clients_have_diverged(front_end: str) -> None:
     assert tally.checks["recovery"].keys() == {"finished", "model", "savings"}
 
 
-@pytest.mark.xfail(strict=True, raises=Violation, reason="they are taken for a delta")
 def test_weights_that_collapse_at_once_keep_their_unchanged_entries() -> None:
     array = ArraySpec((6, 4, 3, 3), other="collapsed", who="others")
     check_app(App((array,), strategy="custom", uplink="sign()", rates="by client"))

@@ -125,6 +125,7 @@ REPLY_FIELDS = SHARED_FIELDS | {
     "corrections": st.binary(max_size=20) | CORRECTIONS,
     "nmse": st.none() | FLOAT32,
     "is_starved": st.booleans(),
+    "is_cut": st.booleans(),
 }
 PATTERNS = st.lists(NAMES | st.sampled_from(["*", "[", "\x01step=1"]), max_size=2)
 REQUEST_FIELDS = SHARED_FIELDS | {

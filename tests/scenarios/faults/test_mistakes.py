@@ -97,7 +97,9 @@ MISTAKES: dict[str, tuple[Callable[[Message], object], str]] = {
 def test_the_run_continues_without_a_faulty_client(name: str, feedback: str) -> None:
     change, reason = MISTAKES[name]
     app = quadratic_app([CompressionMod(), changing(change, BAD)])
-    strategy = Compressed(FedAvg(), uplink="identity()", feedback=feedback, seed=0)
+    # With another preset, the replies to a model of zeros may have any dtype.
+    settings = {"uplink": "identity()", "feedback": feedback, "preset": "compact"}
+    strategy = Compressed(FedAvg(), seed=0, **settings)
     with logged() as lines:
         result = train(strategy, app, num_rounds=NUM_ROUNDS)
 
@@ -220,7 +222,7 @@ def test_the_errors_of_an_app_do_not_end_the_run(caplog) -> None:
     app = quadratic_app([CompressionMod(), changing(raise_error, *range(4))])
     strategy = Compressed(FedAvg(), uplink="identity()", seed=0)
     result = train(strategy, grid=LoopbackGrid(app, NUM_NODES), num_rounds=5)
-    assert not result.arrays
+    assert not result.train_metrics_clientapp
     assert "the run ends while all clients fail" in caplog.text
 
 

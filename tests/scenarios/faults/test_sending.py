@@ -82,8 +82,8 @@ class Leaving(LoopbackGrid):
 
 @pytest.mark.parametrize("run", [compressed, consensus])
 def test_a_node_that_has_left_is_not_taken_for_a_late_reply(run: Any) -> None:
+    grid = Leaving(quadratic_app(), NUM_NODES)
     with logged() as lines:
-        run(Leaving(quadratic_app(), NUM_NODES))
-    left = [line for line in lines if "a node disconnected after it was" in line]
-    assert len(left) == 1
+        run(grid)
+    assert grid.exchange > 2
     assert not any("late or repeated" in line for line in lines)

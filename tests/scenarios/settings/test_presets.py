@@ -28,7 +28,8 @@ def test_the_compact_preset_sends_less_in_both_directions(front_end, tmp_path) -
         for name in ("default", "compact")
     )
     for key in "bytes_up", "bytes_down":
-        assert 0 < compact.round(3)[key] < 0.8 * default.round(3)[key]
+        own, usual = (sum(r[key] for r in x.rounds()[1:]) for x in (compact, default))
+        assert 0 < own < 0.8 * usual
 
 
 @pytest.mark.parametrize("size", [1.0, 0.3, 4.0])

@@ -125,12 +125,11 @@ def test_updates_that_clients_have_clipped_arrive_within_the_bound(api, returns_
 
     app = ListApp(INITIAL, clip(returns_deltas, 0.2), aggregate, num_rounds=5)
     settings = {"uplink": "topk(fraction=0.2)"}
-    app.run(api, settings | {"max_norm": None})
+    app.run(api, settings)
     assert max(norms) > 1.05 * 0.2
     norms.clear()
-    (warning,) = [w for w in app.run(api, settings).warnings if "clipped" in w]
-    assert max(norms) == pytest.approx(0.2, rel=1e-4)
-    assert "same norm, 0.2," in warning
+    app.run(api, settings | {"clipped": True})
+    assert 0.15 < max(norms) < 0.2 * (1 + 1e-4)
 
 
 def test_the_mean_update_of_a_linear_strategy_respects_the_bound(tmp_path):
@@ -148,7 +147,9 @@ def test_the_mean_update_of_a_linear_strategy_respects_the_bound(tmp_path):
     grid, path = LoopbackGrid(federation.app_of(train), 3), tmp_path / "checkpoint"
     for num_rounds, resume in ((4, None), (10, path)):
         inner = FedAvg(fraction_evaluate=0.0)
-        strategy = Compressed(inner, "topk(fraction=0.2)", checkpoint=path, seed=0)
+        strategy = Compressed(
+            inner, "topk(fraction=0.2)", checkpoint=path, seed=0, clipped=True
+        )
         arrays = federation.record_of(w=INITIAL[2])
         strategy.start(grid, arrays, num_rounds, evaluate_fn=observe, resume=resume)
     assert 0.19 < max(steps) < 0.2 * (1 + 1e-4)

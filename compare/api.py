@@ -126,7 +126,7 @@ def compare_app(
         keeps the finished runs, so that a later call only adds the missing seeds.
         ``tolerances``, ``directions`` and ``bandwidths`` may differ in that call. Other
         options, other versions of fl-lowrank, Python, Flower, PyTorch or NumPy, and
-        changed files start anew, and move the results to a subfolder ``earlier-N``.
+        changed files start over, and move the results to a subfolder ``earlier-N``.
         The files that count are those in the app's folder, and the imported modules
         that are not installed. Documents, hidden files, shared data and files that the
         app writes do not count, and neither do environment variables.

@@ -76,7 +76,7 @@ class OutFolder:
             earlier = _move_results(path)
             series = _restore_runs(path, origin)
             if earlier:
-                outcome = "Writing a new report" if series else "Starting anew"
+                outcome = "Writing a new report" if series else "Starting over"
                 show(f"{outcome}, since {change}. Moved the results to {earlier}.\n")
         self.series = series or Series(origin, seeds)
         self.series.seeds = seeds

@@ -121,7 +121,7 @@ class Exclusions:
             self.add(node, client, earlier)
 
     def record_restart(self, node: int) -> bool:
-        """Return whether a node was excluded; its next registration decides anew."""
+        """Return whether a node was excluded; its next registration decides again."""
         self._untold.discard(node)
         return self._by_node.pop(node, None) is not None
 

@@ -93,7 +93,7 @@ def test_tolerances_and_results_of_the_app_do_not_count(name, jobs):
         (None, "fl-lowrank is now 99 instead of"),
     ],
 )
-def test_any_other_change_starts_anew(change, reason, jobs, capsys, monkeypatch):
+def test_any_other_change_starts_over(change, reason, jobs, capsys, monkeypatch):
     compare()
     before = read_results(OUT)
     jobs.clear()
@@ -105,7 +105,7 @@ def test_any_other_change_starts_anew(change, reason, jobs, capsys, monkeypatch)
     assert len(jobs) == 4
     assert not comparison.changed_files
     message = capsys.readouterr().err
-    assert "Starting anew" in message
+    assert "Starting over" in message
     assert reason in message
     assert read_results(OUT / "earlier-1") == before
 
@@ -136,7 +136,7 @@ def test_the_results_of_an_earlier_release_are_moved_but_no_other_file(jobs, cap
     assert read_results(OUT / "earlier-1") == before
     assert (OUT / "notes.txt").exists()
     assert (OUT / "logs/own.log").exists()
-    assert "Starting anew" in capsys.readouterr().err
+    assert "Starting over" in capsys.readouterr().err
 
 
 def test_interrupted_failed_and_damaged_runs_are_repeated(jobs, monkeypatch):

@@ -3,7 +3,6 @@
 import logging
 import threading
 from collections.abc import Collection, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -102,8 +101,7 @@ def test_old_sites_refuse_the_server(
     api: str, old: OldPeer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     sites = Sites(tmp_path, old, ALL_SITES)
-    ending = pytest.raises(ProtocolError, match=ADVICE)
-    with ending if api == "message" else nullcontext():  # a legacy run only warns
+    with pytest.raises(ProtocolError, match=ADVICE):
         SERVERS[api](sites.deliver, PERSONAL[api], NUM_ROUNDS)
     for site in ALL_SITES:
         check_refused(sites.exchanges, site)

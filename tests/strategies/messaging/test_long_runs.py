@@ -9,6 +9,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
 from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.strategies.nodes import reply_watch
 from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
 from tests.support.downlink_runs import broadcast_in
 from tests.support.fleet import WEIGHTS, Fleet, create_messages
@@ -103,8 +104,12 @@ def leave_requests_behind(still_polls):
 
 @pytest.mark.ci
 @pytest.mark.parametrize(("still_polls", "num_lost"), [(False, 3), (True, 0)])
-def test_the_total_of_unanswered_requests_follows_the_fleet(still_polls, num_lost):
+def test_the_total_of_unanswered_requests_follows_the_fleet(
+    still_polls, num_lost, monkeypatch
+):
     """Eight requests stay for each of two clients, and the last is still awaited."""
+    # As in a deployment, where the nodes return before their grace period ends.
+    monkeypatch.setattr(reply_watch, "list_disconnected", lambda *_: set())
     grid, ids = leave_requests_behind(still_polls)
     errors = [reply.has_error() for id_ in ids for reply in grid.pull_messages([id_])]
     assert errors == num_lost * [True] + (20 - num_lost) * [False]

@@ -52,7 +52,7 @@ class SuperLink:
         self.state = InMemoryLinkState(NoOpFederationManager(), self._store)
         owner = NOOP_FEDERATION_ID, None, NOOP_FLWR_AID
         run_id = self.state.create_run("a/b", "1", "", {}, *owner, TaskType.SERVER_APP)
-        (self._run,) = self.state.get_run_info(run_ids=[run_id])
+        (self._run,) = self.state.get_run(run_ids=[run_id])
         TaskIdentity.run_id = run_id
         TaskIdentity.node_id = SUPERLINK_NODE_ID
         TaskIdentity.task_id = self._run.primary_task_id

@@ -176,13 +176,17 @@ def test_a_polling_loop_falls_back_to_the_exact_model():
 def test_a_reply_can_be_pulled_after_newer_pushes(feedback):
     fleet = Fleet(1)
     grid = CompressedGrid(fleet, "*: f16()", feedback, downlink=None)
-    Polling(grid).send_and_receive(create_messages(fleet.node_ids, 1))
+
+    def exchange(messages):
+        return grid.pull_messages(grid.push_messages(messages))
+
+    exchange(create_messages(fleet.node_ids, 1))
     fleet.faults = ScriptedFaults({(fleet.exchange + 1, 0): Fault(reply=late(2))})
     sent = {round_: create_messages(fleet.node_ids, round_) for round_ in (2, 3, 4, 5)}
-    replies = {r: Polling(grid).send_and_receive(sent[r]) for r in (2, 3, 4)}
+    replies = {r: exchange(sent[r]) for r in (2, 3, 4)}
     assert not replies[2]
     replies[2] = grid.pull_messages([sent[2][0].metadata.message_id])
-    replies[5] = Polling(grid).send_and_receive(sent[5])
+    replies[5] = exchange(sent[5])
     for round_, (reply,) in replies.items():
         expected = fleet.step({"w": sent[round_][0].content["arrays"]["w"].numpy()}, 0)
         assert np.allclose(

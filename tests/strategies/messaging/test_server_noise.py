@@ -77,7 +77,7 @@ def test_a_round_without_replies_proves_nothing():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("stop", [1, 2, 3])
+@pytest.mark.parametrize("stop", [2, 3])  # a run of one round is lossless
 @pytest.mark.parametrize(("noisy", "bounded"), [((), [1]), ({2}, [1, 2, 3, 4])])
 def test_a_resume_changes_no_verdict(noisy, bounded, stop, tmp_path):
     path = tmp_path / "run.ckpt"

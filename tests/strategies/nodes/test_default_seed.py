@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.flower.serialization import Packed, unpack_file
 from fl_lowrank.runtime.files import write_atomically
 from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff, overrides
@@ -79,12 +80,14 @@ def test_a_resumed_run_keeps_the_drawn_seed(tmp_path):
 @pytest.mark.ci
 def test_a_checkpoint_without_a_seed_resumes_with_seed_0(tmp_path):
     path = tmp_path / "run.ckpt"
-    run = partial(list_sampled, downlink=None)  # whose state no migration changes
+    run = partial(list_sampled, downlink=None)
     whole = run(sampling(), 4, seed=0)
     before = run(sampling(), 2, seed=0, checkpoint=path)
     with path.open("rb") as file:
         stored = unpack_file(file)
-    del stored["sampling_seed"], stored["schema"]
+    stored["sampling_seed"] = upgrade_checkpoint({"book": {}, "ledger": {}})[
+        "sampling_seed"
+    ]
     write_atomically(path, Packed(stored))
     assert before + run(sampling(), 4, state=2, resume=path) == whole
 

@@ -64,6 +64,7 @@ class SuperLink:
         self.num_replies = Counter[int]()
         self._threads = ThreadPoolExecutor(8)
         self._nodes = []
+        self._busy = set[int]()
         self._is_closed = Event()
 
     def __getattr__(self, name: str):
@@ -79,6 +80,14 @@ class SuperLink:
         self.contexts.append(Context(self._run.run_id, node, config, RecordDict(), {}))
         self._nodes.append(self._threads.submit(self._serve, self.contexts[-1]))
 
+    def has_open_requests(self) -> bool:
+        """Return whether the server has yet to pull the reply to some message."""
+        return bool(
+            any(self.state.get_messages(dst_node_id=c.node_id) for c in self.contexts)
+            or self._busy
+            or self.state.get_messages(dst_node_id=SUPERLINK_NODE_ID)
+        )
+
     def close(self) -> None:
         self._is_closed.set()
         self._threads.shutdown()
@@ -88,13 +97,15 @@ class SuperLink:
     def _serve(self, context: Context) -> None:
         app, partition = quadratic_app(), context.node_config["partition-id"]
         while not self._is_closed.wait(0.02):
-            for listed in self.state.get_message_ins(context.node_id, 1):
+            for listed in self.state.get_messages(dst_node_id=context.node_id, limit=1):
+                self._busy.add(context.node_id)
                 message = self._download(listed.metadata.message_id)
                 while message.content.array_records and partition in self.paused:
                     if self._is_closed.wait(0.02):
                         return
                 self._upload(app(message, context))
                 self.num_replies[context.node_id] += 1
+                self._busy.remove(context.node_id)
 
     def _download(self, message_id: str) -> Message:
         tree = self._store.get_object_tree(message_id)
@@ -102,7 +113,7 @@ class SuperLink:
         while not all(map(self._store.get, ids)):
             assert not self._is_closed.wait(0.01), "the run ends during a download"
         contents = {id_: self._store.get(id_) for id_ in ids}
-        self._store.delete(message_id)
+        self.state.acknowledge_messages([message_id])
         message = inflate_object_from_contents(message_id, contents)
         set_metadata(message, message_id=message_id)
         return message

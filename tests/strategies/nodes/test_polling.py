@@ -41,7 +41,7 @@ def link(monkeypatch: pytest.MonkeyPatch) -> Iterator[SuperLink]:
 def wait_for_polls(link: SuperLink) -> None:
     """Wait until the server has pulled the replies to all of its messages."""
     deadline = time.monotonic() + TIMEOUT
-    while link.state.num_message_ins():
+    while link.has_open_requests():
         assert time.monotonic() < deadline, "the server does not poll meanwhile"
         time.sleep(0.02)
 
@@ -99,7 +99,7 @@ def test_evaluations_outlast_the_wait_for_a_restarted_node(
 
     def depart_during_the_wait(run_id: int) -> set[int]:
         has_claimed = link.num_replies[link.contexts[-1].node_id] > 0
-        if has_claimed and not link.state.num_message_ins():
+        if has_claimed and not link.has_open_requests():
             monkeypatch.setattr(link.state, "get_nodes", get_nodes)
             clock.advance(2.2 * TIMEOUT)
             link.state.deactivate_node(old)

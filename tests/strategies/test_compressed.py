@@ -1,5 +1,7 @@
 """What Flower, the user's code and the inner strategy see of the messages."""
 
+from itertools import batched, pairwise
+
 import pytest
 from flwr.app import (
     ArrayRecord,
@@ -51,8 +53,11 @@ def test_every_message_has_a_separate_request() -> None:
     )
 
     assert len(seen) == 2 * NUM_ROUNDS * NUM_NODES
-    assert len({r.request_id for r in seen}) == 2 * NUM_ROUNDS  # for each client
-    assert [r.request_id for r in seen] == sorted(r.request_id for r in seen)
+    assert len({r.request_id for r in seen}) == len(seen)
+    exchanges = [
+        [r.request_id for r in x] for x in batched(seen, NUM_NODES, strict=True)
+    ]
+    assert all(max(earlier) < min(later) for earlier, later in pairwise(exchanges))
     assert len({r.seed for r in seen}) == len(seen)
     assert len({(r.run_id, r.generation) for r in seen}) == 1
     purposes = [TRAIN] * NUM_NODES + [EVALUATE] * NUM_NODES

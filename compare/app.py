@@ -77,7 +77,7 @@ class _PathUnpickler(pickle.Unpickler):
         return self._relocation.move(pickle.loads(pid))
 
 
-class _StablePickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _StablePickler(cloudpickle.Pickler):  # type: ignore[misc]  # has no types
     """Leaves out what differs between processes: IDs of classes, and addresses."""
 
     def persistent_id(self, value: object) -> bytes | None:

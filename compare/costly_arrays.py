@@ -1,18 +1,15 @@
 """The table of a run's costliest arrays, in the terms of the compared setting."""
 
-from collections.abc import Collection, Mapping
-from fnmatch import fnmatchcase
+from collections.abc import Mapping
 from typing import Any
 
 from fl_lowrank.plan.rules import Reason
-from fl_lowrank.strategies.reporting.advice import format_array_table
+from fl_lowrank.strategies.reporting.array_table import format_array_table
 
 from .layout import wrap_text
 from .record import RunRecord
 
 _NUM_ARRAYS = 4
-#: `format_array_table` cuts longer names.
-_MAX_NAME = 60
 
 
 def format_costly_arrays(
@@ -21,12 +18,8 @@ def format_costly_arrays(
     """Return the table for a run with these arguments of ``Compressed``, or nothing."""
     if not (rows := _select_rows(run)):
         return ""
-    names = {row["array"] for row in run.arrays}
     for row in rows:
-        row["array"] = _shorten_name(row["array"], names)
         spec = arguments[f"{row['direction']}link"]
-        if row["reason"] == Reason.DEFAULT and spec == "auto":
-            row["explanation"] = row["explanation"].replace("spec string", "preset")
         if row["setting"] == Reason.DEFAULT.rule.setting:
             stronger = "--presets compact" if spec == "auto" else "a looser spec string"
             row["setting"] = (
@@ -34,7 +27,8 @@ def format_costly_arrays(
             )
         elif "compact" in row["setting"] and not may_compress_more:
             row["setting"] = ""
-    lines = format_array_table(rows).expandtabs(2).splitlines()
+    table = format_array_table(rows, {row["array"] for row in run.arrays})
+    lines = table.expandtabs(2).splitlines()
     cells, reasons = lines[: len(rows) + 1], lines[len(rows) + 1 :]
     return "\n".join([*cells, *(wrap_text(line, indent="    ") for line in reasons)])
 
@@ -51,17 +45,3 @@ def _select_rows(run: RunRecord) -> list[dict[str, Any]]:
     for row in sorted(plans.values(), key=lambda row: -row["bytes"]):
         arrays.setdefault((row["direction"], row["array"]), row)
     return [row for row in arrays.values() if row["bytes"]][:_NUM_ARRAYS]
-
-
-def _shorten_name(name: str, names: Collection[str]) -> str:
-    """Replace part of a long name by ``*``, so that it matches few of the others.
-
-    The result is a pattern for ``exact=``, or for a rule of a spec string.
-    """
-    if len(name) <= _MAX_NAME:
-        return name
-    kept = _MAX_NAME - 1
-    tail = name[-kept:]
-    patterns = [f"*{tail[i:]}" for i in reversed(range(kept)) if tail[i] == "."]
-    patterns += [f"{name[:size]}*{name[size - kept :]}" for size in range(kept)]
-    return min(patterns, key=lambda x: sum(fnmatchcase(other, x) for other in names))

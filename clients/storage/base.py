@@ -39,7 +39,7 @@ class Slot(ABC):
     """
 
     # A dataclass evaluates its annotations, which would import PyTorch.
-    memory: "lazy_types.ClientState | None"  # noqa: UP037
+    memory: "lazy_types.ClientState | None"  # noqa: UP037 - imported for types only
 
     @abstractmethod
     def save(self, client_state: lazy_types.ClientState) -> None:

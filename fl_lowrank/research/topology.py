@@ -76,7 +76,7 @@ class Topology:
             )
             raise SettingError(msg)
 
-    def to_networkx(self) -> "nx.Graph":  # noqa: UP037
+    def to_networkx(self) -> "nx.Graph":  # noqa: UP037 - imported for types only
         """Convert the topology to a networkx graph."""
         graph = networkx().Graph()
         graph.add_nodes_from(range(self.num_nodes))
@@ -150,7 +150,7 @@ class Topology:
         return float(torch.linalg.eigvalsh(self.laplacian())[1])
 
 
-def from_networkx(graph: "nx.Graph") -> Topology:  # noqa: UP037
+def from_networkx(graph: "nx.Graph") -> Topology:  # noqa: UP037 - imported for types only
     """Create a topology from a networkx graph.
 
     Vertices labeled 0 to n - 1 keep their numbers; other labels are numbered in

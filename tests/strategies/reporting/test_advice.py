@@ -13,6 +13,7 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.plan.causes import Cause
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.ledger import Ledger
+from fl_lowrank.strategies.reporting.array_table import format_array_table
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import app_of, changing, record_of, train
@@ -161,3 +162,12 @@ def test_an_uncompressed_legacy_result_has_one_cause(connect, options, cause):
     strategy = Compressed(legacy.fedavg(**options), downlink=None, seed=0)
     legacy.train(strategy, connect(Unprompted), 2)
     assert list_explanations(strategy.ledger, cause.reason) == {cause.message}
+
+
+def test_the_table_in_the_log_tells_long_names_apart():
+    start = "base_model.model.bert.encoder.layer.0.attention.self.query.projection"
+    names = [f"{start}.lora_{x}.weight" for x in "AB"]
+    common = {"direction": "up", "bytes": 1, "bytes_dense": 1, "mode": "exact"}
+    common |= {"reason": "named", "explanation": "is named", "setting": ""}
+    table = format_array_table([common | {"array": x} for x in names], names)
+    assert "each of '*.lora_A.weight', '*.lora_B.weight' is named." in table

@@ -82,6 +82,16 @@ def test_float32_replies_to_a_placeholder_return_to_the_preset(base):
     assert not run.warnings
 
 
+@pytest.mark.parametrize("api", ["message", "legacy"])
+def test_a_start_from_zeros_costs_no_whole_model(api):
+    def fit(model, *key):
+        assert key[1] > 1 or not model[0].any()
+        return [model[0] + draw(*key, shape=(100, 50))]
+
+    found = ListApp([np.zeros((100, 50), np.float32)], fit, num_rounds=2).run(api, {})
+    assert found.ledger.round(1)["bytes_down"] < 1000
+
+
 @pytest.mark.ci
 def test_arrays_that_join_a_legacy_model_are_compressed():
     def fit(model, *key):

@@ -8,10 +8,9 @@ Each client trains an MLP of 26,122 parameters on 64 digits, in the server's pro
 The time is the CPU time outside the ClientApp. The stored models are the largest size
 of the checkpoint's references, as a multiple of the model's size.
 
-``python -m benchmarks.fleet large`` samples 8 of 24 and 10 of 100 clients for 5.8
-million weights, with plain Flower, the defaults, and ``replays=True``.
-``million`` samples 4 of 40 clients for 1.1 million weights. These times are per round,
-in the last five of 15 rounds, and a client's time includes its training.
+``python -m benchmarks.fleet small`` and ``large`` time the server for 0.1 and 5.8
+million weights, with all clients and with sampled ones, beside plain Flower. These
+times are per round, in the last five of 15 rounds. A client's includes its training.
 """
 
 import argparse
@@ -75,9 +74,9 @@ FLEETS = {
     "sampled": [Fleet(95, 100, 12), Fleet(20, 60, 20), Fleet(100, 1000, 12)],
     "returning": [Fleet(6, 60, 60, disconnect=True)],
 }
-LARGE_FLEETS = {
-    "large": [SampledFleet(8, 24, (2048, 2048)), SampledFleet(10, 100, (2048, 2048))],
-    "million": [SampledFleet(4, 40, (1024, 256))],
+TIMED_FLEETS = {
+    "small": [SampledFleet(10, 10, (128,)), SampledFleet(100, 1000, (128,))],
+    "large": [SampledFleet(8, 8, (2048, 2048)), SampledFleet(8, 24, (2048, 2048))],
 }
 VARIANTS = {
     "default": Variant({}, {}),
@@ -180,14 +179,15 @@ def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) 
             for label, folder in checkouts.items():
                 found = measure_load_in(folder, fleet, seed, compressed=True)
                 _print_load(fleet, label, found, plain)
-            found = measure_load_in(ROOT, fleet, seed, compressed=True, replays=True)
-            _print_load(fleet, "replays=True", found, plain)
+            if fleet.cohort < fleet.num_clients:
+                own = measure_load_in(ROOT, fleet, seed, compressed=True, replays=True)
+                _print_load(fleet, "replays=True", own, plain)
 
 
 def _print_load(fleet: SampledFleet, label: str, found: Load, plain: Load) -> None:
     total = (plain.bytes_up + plain.bytes_down) / (found.bytes_up + found.bytes_down)
     print(
-        f"| {fleet.cohort} of {fleet.num_clients} | {label} "
+        f"| {fleet.cohort} of {fleet.num_clients:,} | {label} "
         f"| {found.server_seconds:.2f} | {found.client_seconds:.2f} "
         f"| {found.stored_bytes / 1e6:.0f} | {plain.bytes_up / found.bytes_up:.1f}x "
         f"| {plain.bytes_down / found.bytes_down:.1f}x | {total:.1f}x "
@@ -201,15 +201,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("fleets", choices=[*FLEETS, *LARGE_FLEETS])
+    parser.add_argument("fleets", choices=[*FLEETS, *TIMED_FLEETS])
     parser.add_argument("--variants", nargs="+", choices=VARIANTS)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--against", metavar="COMMIT", help="for large and million")
+    parser.add_argument("--against", metavar="COMMIT", help="for small and large")
     args = parser.parse_args(arguments)
-    if args.fleets in LARGE_FLEETS:
+    if args.fleets in TIMED_FLEETS:
         if args.variants:
             parser.error(f"{args.fleets} has no variants; remove --variants")
-        _print_loads(LARGE_FLEETS[args.fleets], args.seed, args.against)
+        _print_loads(TIMED_FLEETS[args.fleets], args.seed, args.against)
         return
     if args.against:
         parser.error(f"{args.fleets} measures only this checkout; remove --against")

@@ -1,4 +1,4 @@
-"""The server's CPU time and storage, if each round samples clients for a large model.
+"""The server's CPU time and storage, for a given model and number of clients.
 
 Earlier commits run this file too. Except for `pair_sampling`, it therefore imports only
 what release 0.15 has.

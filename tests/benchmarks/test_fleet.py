@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from benchmarks.fleet import LARGE_FLEETS, ROOT, VARIANTS, Fleet, main, measure
+from benchmarks.fleet import ROOT, TIMED_FLEETS, VARIANTS, Fleet, main, measure
 from benchmarks.tools.server_load import SampledFleet, measure_load
 
 pytestmark = pytest.mark.ci
@@ -38,7 +38,7 @@ def test_an_earlier_release_gets_a_row(monkeypatch, capsys):
     commit = "f62a3f5"
     if subprocess.run(["git", "cat-file", "-e", commit], cwd=ROOT).returncode:
         pytest.skip("needs git's history")
-    monkeypatch.setitem(LARGE_FLEETS, "large", [SampledFleet(2, 6, (16,), 3)])
+    monkeypatch.setitem(TIMED_FLEETS, "large", [SampledFleet(2, 6, (16,), 3)])
     main(["large", "--against", commit])
     labels = [row.split(" | ")[1] for row in capsys.readouterr().out.splitlines()[2:]]
     assert labels == ["plain Flower", "this checkout", commit, "replays=True"]

@@ -175,7 +175,8 @@ def check_report(path, proxy, num_rounds, num_clients=NUM_CLIENTS, counts=None):
     assert report["proxies"] == [proxy]
     assert len(report["clients"]) == num_clients
     first, *_, last = report["rounds"]
-    assert first["bytes_down"] < first["bytes_down_dense"] / 10  # clients have it
+    to_train = first["bytes_down"] - first["bytes_down_evaluate"]
+    assert to_train < first["bytes_up_dense"] / 10  # clients have the first model
     assert last["bytes_up"] < last["bytes_up_dense"] / 5
     assert last["bytes_down"] < last["bytes_down_dense"] / 5
     strategy = fedavg(num_clients=num_clients)

@@ -121,7 +121,8 @@ def test_the_decaying_learning_rate_reaches_the_clients():
         rates.append(msg.content["config"]["lr"])
         return call_next(msg, context)
 
-    method = textwrap.indent(find_block("guide/limits.md", "configure_train"), "    ")
+    block = find_block("reference/error-feedback.md", "configure_train")
+    method = textwrap.indent(block, "    ")
     names = {"FedAvg": FedAvg}
     exec(f"class Scheduled(FedAvg):\n{method}", names)
     strategy = Compressed(names["Scheduled"](fraction_evaluate=0.0))

@@ -43,6 +43,9 @@ _MIN_PEAK = 2.0**-20  # squares of such values, and of their steps, fit float32
 _MIN_DENSITY = 0.12
 #: For fewer entries, a second payload for what the factors leave costs too much.
 _MIN_SUMMED_ENTRIES = 1 << 12
+#: The smallest matrices, up to this share and this number of all entries, are tiny.
+#: Their factors take a fifth of a small model's time, and save under 1% of its bytes.
+_TINY_SHARE, _MAX_TINY_ENTRIES = 1 / 32, 1 << 12
 _FRAME_BYTES = 50  # of a payload without any values
 _CHUNK = 1 << 18  # entries that are batched, or quantized at a time
 _VECTOR_SAMPLE = 1 << 16
@@ -61,6 +64,8 @@ class JointQuantizer:
     allows_sum : bool
         Whether the payload may be a sum of two. Otherwise, a matrix is sent either as
         factors or as entries.
+    factors_tiny : bool
+        Whether tiny matrices may have factors too. Otherwise, they are sent as entries.
 
     Attributes
     ----------
@@ -81,6 +86,7 @@ class JointQuantizer:
         step: float = 0.0,
         *,
         allows_sum: bool = True,
+        factors_tiny: bool = True,
     ) -> None:
         self._load = tensors if callable(tensors) else lambda: tensors
         loaded = self._load()
@@ -103,11 +109,12 @@ class JointQuantizer:
             allows_sum and ALLOWS_SUM.get() and self.numel >= _MIN_SUMMED_ENTRIES
         )
         pieces = self._prepare(loaded)
+        groups = self._group_matrices(pieces)
         self._batches = {
             members: MatrixBatch(
                 _stack(pieces, members), has_remainder=self._allows_sum
             )
-            for members in self._group_matrices(pieces)
+            for members in (groups if factors_tiny else _drop_tiny(groups, pieces))
         }
         matrices = {i for members in self._batches for i in members}
         others = [x for i, x in enumerate(pieces) if i not in matrices]
@@ -308,6 +315,17 @@ class JointQuantizer:
             "indices": Field(Coding.INDICES, places),
         }
         return Payload(JOINT, self._shape, self._dtype, fields | entries)
+
+
+def _drop_tiny(
+    groups: Sequence[tuple[int, ...]], pieces: Sequence[Tensor]
+) -> list[tuple[int, ...]]:
+    """Return the batches of matrices, without the smallest ones if these are tiny."""
+    most = min(_TINY_SHARE * sum(x.numel() for x in pieces), _MAX_TINY_ENTRIES)
+    sizes = {group: sum(pieces[i].numel() for i in group) for group in groups}
+    order = sorted(groups, key=sizes.__getitem__)
+    totals = dict(zip(order, accumulate(map(sizes.__getitem__, order)), strict=True))
+    return [group for group in groups if totals[group] > most]
 
 
 def _stack(pieces: Sequence[Tensor], members: Sequence[int]) -> Tensor:

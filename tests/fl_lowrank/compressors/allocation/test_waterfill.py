@@ -62,6 +62,20 @@ def test_messages_meet_the_size_target(ratio: float) -> None:
 
 
 @pytest.mark.ci
+def test_a_given_step_sends_tiny_matrices_without_factors() -> None:
+    """Either of the small matrices would be tiny, but both together are not."""
+    tensors = [low_rank(200, 300, 4), low_rank(30, 50, 2), low_rank(20, 50, 2)]
+
+    def list_factorized(compressor: Waterfill) -> list[list[int]]:
+        payload, _ = compressor.encode_all(tensors, compressor.init(()), RNG)
+        whole = torch.cat([x.flatten() for x in tensors])
+        assert (fll.decode(payload) - whole).square().mean() < 0.2
+        return payload.tensor("matrices").view(-1, 4)[:, 1:3].tolist()
+
+    assert list_factorized(Waterfill(step=1.0)) == [[200, 300], [30, 50]]
+    assert list_factorized(Waterfill(nmse=0.02)) == [[200, 300], [30, 50], [20, 50]]
+
+
 def test_low_rank_plus_noise_meets_the_size_target() -> None:
     """The noise has a flat spectrum, so a few components predict the size badly."""
     x = RNG.child("l").normal(3072, 8) @ RNG.child("r").normal(8, 768)

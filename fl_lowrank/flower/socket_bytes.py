@@ -2,7 +2,7 @@
 
 Flower sends each object of a message in its own HTTP request; see `coalescing`. The
 estimate lists the sizes of these objects without creating them, and adds the requests.
-All byte counts were measured with Flower 1.41.
+``python -m benchmarks.sockets`` measures the bytes that these counts approximate.
 
 The estimate describes a deployment even in a simulation. It therefore assumes that
 messages can be cut into chunks, and never asks the installed Flower.
@@ -49,7 +49,7 @@ class SocketBytes(NamedTuple):
 
 # The HTTP requests and responses, without the objects in them, by the direction of the
 # message. To receive a message, a client polls, downloads each object, and confirms.
-_HTTP_PER_MESSAGE = {"down": SocketBytes(1800, 500), "up": SocketBytes(1068, 240)}
+_HTTP_PER_MESSAGE = {"down": SocketBytes(1800, 400), "up": SocketBytes(1068, 240)}
 _HTTP_PER_OBJECT = {"down": SocketBytes(931, 198), "up": SocketBytes(1043, 196)}
 
 

@@ -47,7 +47,7 @@ def measure_images(seed: int, *, has_initial: bool, **links: Any) -> Figures:
         **(DEFAULT_LINKS | links),
     )
     losses = {f"loss {i}": loss for i, loss in enumerate(run.losses)}
-    return losses | {"kilobytes": run.kilobytes, "seconds": run.seconds}
+    return losses | {"kilobytes": run.kilobytes}
 
 
 def describe_images(seed: int, *, has_initial: bool, **links: str) -> Setup:
@@ -84,12 +84,11 @@ def tabulate_images(results: Results) -> str:
             format_mean(results.select(f"loss {_NUM_ROUNDS}", **links), ".3f"),
             f"{compute_delay(results, links):.2f}",
             f"{compute_image_ratio(results, links):.0f}{TIMES}",
-            f"{results.average('seconds', **links):.0f} s",
         )
         for label, links in _LINKS.items()
     ]
     headings = "Preset", "Initial loss", "Final loss", "Largest delay (rounds)"
-    return format_table((*headings, "Total ratio", "CPU time"), rows)
+    return format_table((*headings, "Total ratio"), rows)
 
 
 def measure_example(seed: int, *, compressed: bool) -> Figures:

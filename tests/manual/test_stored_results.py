@@ -50,7 +50,9 @@ def test_the_manual_shows_the_compact_preset_within_its_bars() -> None:
     assert fine_tuning.compute_delay(tuning, fine_tuning.COMPACT_LINKS) <= 0.5
 
 
-@pytest.mark.xfail(strict=True, reason="the stored runs save only 72-fold")
+@pytest.mark.xfail(
+    strict=True, reason="the error target of compact allows only 72-fold"
+)
 def test_the_manual_shows_a_hundredfold_saving_for_compact_fine_tuning() -> None:
     tuning = load_results("pretrained")
     assert fine_tuning.compute_image_ratio(tuning, fine_tuning.COMPACT_LINKS) >= 100.0

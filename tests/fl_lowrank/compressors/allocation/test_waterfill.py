@@ -61,7 +61,6 @@ def test_messages_meet_the_size_target(ratio: float) -> None:
         assert 0.9 * limit < len(fll.pack(again)) <= limit
 
 
-@pytest.mark.ci
 def test_a_given_step_sends_tiny_matrices_without_factors() -> None:
     """Either of the small matrices would be tiny, but both together are not."""
     tensors = [low_rank(200, 300, 4), low_rank(30, 50, 2), low_rank(20, 50, 2)]
@@ -76,6 +75,7 @@ def test_a_given_step_sends_tiny_matrices_without_factors() -> None:
     assert list_factorized(Waterfill(nmse=0.02)) == [[200, 300], [30, 50], [20, 50]]
 
 
+@pytest.mark.ci
 def test_low_rank_plus_noise_meets_the_size_target() -> None:
     """The noise has a flat spectrum, so a few components predict the size badly."""
     x = RNG.child("l").normal(3072, 8) @ RNG.child("r").normal(8, 768)

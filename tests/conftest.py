@@ -207,6 +207,18 @@ def _disable_fsync() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _separate_nested_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Give a pytest that a test starts a temporary folder within this run's folder.
+
+    On exit, it would otherwise delete the folders of earlier runs, which can take
+    longer than the test may.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTEST_DEBUG_TEMPROOT", str(tmp_path_factory.mktemp("nested")))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _empty_dataset_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Hide the user's downloaded datasets, but keep other caches, such as of fonts."""
     from simulations.data.download import cache_folder

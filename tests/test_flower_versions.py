@@ -24,14 +24,14 @@ FLOWER_TESTS = (
 
 
 @pytest.mark.slow
-def test_flower_dependent_tests_pass() -> None:
+def test_flower_dependent_tests_pass(tmp_path) -> None:
     python = find_newest_python()
     if python is None:
         pytest.skip("`make slow` makes the environment")
     # Do not treat the warnings of unpinned Flower releases as errors.
     options = ["-q", "--show-capture=no", "-p", "no:cacheprovider", "-W", "default"]
     done = subprocess.run(
-        [python, "-m", "pytest", *options, *FLOWER_TESTS],
+        [python, "-m", "pytest", *options, "--basetemp", tmp_path, *FLOWER_TESTS],
         cwd=ROOT,
         env={k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")},
         capture_output=True,

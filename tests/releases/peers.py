@@ -140,7 +140,8 @@ def unpack_commit(commit: str, folder: Path) -> None:
             f"needs git and the commit {commit}; use a clone with the whole history "
             "(git fetch --unshallow)"
         )
-    archive = subprocess.check_output([*git, "archive", commit, *PACKAGES])
+    paths = *PACKAGES, "pyproject.toml"  # from which a release reads its version
+    archive = subprocess.check_output([*git, "archive", commit, *paths])
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(folder)
 

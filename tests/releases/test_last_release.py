@@ -1,6 +1,7 @@
-"""Release 0.22 and this one refuse each other, and its sampled runs resume cheaply."""
+"""The last release and this one refuse each other; sampled runs resume cheaply."""
 
 import logging
+import re
 import threading
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 import fl_lowrank
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.strategies.checkpoint.files import read_checkpoint
+from fl_lowrank.wire.keys import PROTOCOL_VERSION
 from tests.releases.changing_client import train_array
 from tests.releases.federation import (
     NUM_SITES,
@@ -24,6 +26,9 @@ from tests.releases.peers import OldPeer, start_release
 
 pytestmark = pytest.mark.ci
 
+#: Release 0.22 is the last one whose default downlink stored replays.
+COMMITS = {"0.22": "fe46292", "0.23": "874d9c6"}
+LAST_RELEASE, LAST_PROTOCOL = "0.23", 14
 SERVERS = {"message": run_message_server, "legacy": run_legacy_server}
 #: The settings that make the model's head personal.
 PERSONAL = {"message": {"personal": ["a1"]}, "legacy": {"personal": -1}}
@@ -33,7 +38,7 @@ NUM_ROUNDS, NUM_SAMPLED = 4, 3
 
 
 class Sites:
-    """Answers messages, at some sites with release 0.22, and records each exchange."""
+    """Answers messages, at some sites with an old release, and records them."""
 
     def __init__(self, folder: Path, old: OldPeer, old_sites: Collection[int]) -> None:
         self.exchanges: list[Exchange] = []
@@ -51,8 +56,11 @@ class Sites:
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldPeer]:
-    with start_release("fe46292", tmp_path_factory.mktemp("release")) as peer:
+def old(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[OldPeer]:
+    commit = COMMITS[getattr(request, "param", LAST_RELEASE)]
+    with start_release(commit, tmp_path_factory.mktemp("release")) as peer:
         yield peer
 
 
@@ -74,10 +82,14 @@ def check_refused(exchanges: list[Exchange], site: int) -> None:
     assert max(len(x.reply) for x in own) < draw_model()["a1"].nbytes // 2
 
 
-def check_both_versions_logged(caplog: pytest.LogCaptureFixture) -> None:
+def check_refusal_logged(
+    caplog: pytest.LogCaptureFixture, release: str = LAST_RELEASE
+) -> None:
+    """Check that the log names the site's release, and both protocol versions."""
     text = next(text for text in list_warnings(caplog) if ADVICE in text)
-    assert "0.22" in text
-    assert fl_lowrank.__version__ in text
+    assert f"runs fl-lowrank {release}" in text
+    protocols = map(int, re.findall(r"(?:version|found) (\d+)", text))
+    assert sorted(protocols) == [LAST_PROTOCOL, PROTOCOL_VERSION]
 
 
 @pytest.mark.parametrize("api", SERVERS)
@@ -93,7 +105,7 @@ def test_sites_refuse_an_old_server(
         assert any(ADVICE in text for text in old.take_warnings())
     for site in ALL_SITES:
         check_refused(sites.exchanges, site)
-    check_both_versions_logged(caplog)
+    check_refusal_logged(caplog, fl_lowrank.__version__)
 
 
 @pytest.mark.parametrize("api", SERVERS)
@@ -105,7 +117,7 @@ def test_old_sites_refuse_the_server(
         SERVERS[api](sites.deliver, PERSONAL[api], NUM_ROUNDS)
     for site in ALL_SITES:
         check_refused(sites.exchanges, site)
-    check_both_versions_logged(caplog)
+    check_refusal_logged(caplog)
 
 
 @pytest.mark.parametrize("is_private", [False, True])
@@ -121,7 +133,7 @@ def test_the_others_train_on_after_an_old_sites_first_refusal(
     final = SERVERS[api](sites.deliver, PERSONAL[api], NUM_ROUNDS, is_private)
     check_refused(sites.exchanges, 0)
     assert count_models(sites.exchanges, 0) == 1
-    check_both_versions_logged(caplog)
+    check_refusal_logged(caplog)
 
     initial = draw_model()
     step = train_array(initial["a0"]) - initial["a0"]
@@ -139,6 +151,7 @@ def list_delivery_kinds(path: Path) -> list[str]:
     return [key.partition(" ")[2] for key in keys]
 
 
+@pytest.mark.parametrize("old", COMMITS, indirect=True)
 @pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
 def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
     replays: dict[str, bool],

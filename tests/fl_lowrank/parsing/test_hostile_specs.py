@@ -26,6 +26,7 @@ from tests.support.work import count_lines
 _CHILD = """
 import json, sys, time, torch
 from dataclasses import fields
+from typing import get_args
 import fl_lowrank as fll
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.types import format_setting
@@ -59,8 +60,8 @@ texts = {}
 for c in {type(c): c for c in INSTANCES if c.name != "then"}.values():
     given = {f.name: getattr(c, f.name) for f in fields(c)}
     for f in fields(c):
-        takes = {part.strip() for part in str(f.type).split("|")}
-        extremes = INTS if "int" in takes else FLOATS + INTS if "float" in takes else []
+        takes = get_args(f.type) or [f.type]
+        extremes = INTS if int in takes else FLOATS + INTS if float in takes else []
         for extreme in extremes:
             alone = {f.name: extreme}
             for settings in (given | alone, alone):

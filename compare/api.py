@@ -182,6 +182,7 @@ def compare_app(
     folder = None
     if out is not None:
         extras.load("matplotlib", "plots", "--out")
+        Path(out).mkdir(parents=True, exist_ok=True)  # `share` may name it
         options = {"settings": settings, "control": control, "share": sorted(share)}
         origin = _describe_origin(loaded, options, Workspace(loaded.folder, share))
         folder = OutFolder(Path(out), origin, seeds)

@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import marshal
 import pickle
 import re
 import tomllib
@@ -9,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from pkgutil import resolve_name
+from types import CodeType
 from typing import Any
 
 import cloudpickle
@@ -59,7 +61,23 @@ class App:
         return component
 
 
-class _PathPickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
+class _SourcePickler(cloudpickle.Pickler):  # type: ignore[misc]  # it has no types
+    """Keeps the file names of code, which cloudpickle drops and tracebacks need."""
+
+    def reducer_override(self, value: object) -> object:
+        if isinstance(value, CodeType):
+            parts = marshal.dumps(value), value.co_consts, value.co_filename
+            return _load_code, parts
+        return super().reducer_override(value)
+
+
+def _load_code(data: bytes, constants: tuple[object, ...], filename: str) -> CodeType:
+    """Rebuild code with the parts in which `_PathUnpickler` may have moved paths."""
+    code: CodeType = marshal.loads(data)
+    return code.replace(co_consts=constants, co_filename=filename)
+
+
+class _PathPickler(_SourcePickler):
     """Marks absolute paths, such as ``__file__``, for `_PathUnpickler`."""
 
     def persistent_id(self, value: object) -> bytes | None:
@@ -88,7 +106,8 @@ class _StablePickler(cloudpickle.Pickler):  # type: ignore[misc]  # has no types
         return b"" if isinstance(value, str) and _RANDOM_ID.fullmatch(value) else None
 
 
-def _pickle(component: object, pickler: Any = _PathPickler) -> bytes:
+def pickle_object(component: object, pickler: Any = _SourcePickler) -> bytes:
+    """Pickle an object for another process of the same Python."""
     file = io.BytesIO()
     pickler(file).dump(component)
     return file.getvalue()
@@ -145,8 +164,10 @@ def pack_app(
     if not has_client_app:
         client = ClientApp(client_fn=client)
     try:
-        components = _pickle(server), _pickle(client)
-        digest = hashlib.sha256(_pickle((server, client), _StablePickler)).hexdigest()
+        server_data = pickle_object(server, _PathPickler)
+        components = server_data, pickle_object(client, _PathPickler)
+        stable_data = pickle_object((server, client), _StablePickler)
+        digest = hashlib.sha256(stable_data).hexdigest()
     except Exception as error:  # objects choose their own exceptions
         raise AppError(
             f"expected an app that can be sent to another process, found: {error}. "

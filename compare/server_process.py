@@ -8,14 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from fl_lowrank.errors import CompressionError
 
-from .app import App
+from .app import App, pickle_object
 from .client import Clients
 from .client_process import Surroundings
 from .connection import RemoteClients
@@ -215,7 +214,7 @@ class ServerProcess:
         def answer(call: Call, message: Message, context: Context) -> Message:
             # As with Ray, each message meets a new copy of the script's variables.
             with self._recorder.charge("app"):
-                self._remote.ask(cloudpickle.dumps(app))
+                self._remote.ask(pickle_object(app))
             return self._remote(call, message, context)
 
         job = self._job
@@ -225,7 +224,7 @@ class ServerProcess:
                 f"its own {num_clients} clients; pass the script's arguments after --"
             )
         self._remote.connect()
-        pickled = cloudpickle.dumps(initializer)
+        pickled = pickle_object(initializer)
         self._remote.ask(Surroundings(os.getcwd(), sys.path, dict(os.environ), pickled))
-        self._remote.ask(cloudpickle.dumps(app))  # imports precede the first timeout
+        self._remote.ask(pickle_object(app))  # imports precede the first timeout
         return answer

@@ -1,6 +1,7 @@
 """Each run has its own folder and process; see also ``tests/test_wheel.py``."""
 
 import os
+import pickle
 import sys
 import time
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fl_lowrank.compare import compare_app, neighbors
-from fl_lowrank.compare.app import pack_app
+from fl_lowrank.compare.app import pack_app, pickle_object
 from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.process import run_job
 from fl_lowrank.compare.progress import Progress
@@ -108,6 +109,19 @@ def test_closures_are_compared_even_if_a_run_crashes(tmp_path, monkeypatch):
     assert "ended with code 7" in (tmp_path / "out/comparison.txt").read_text("utf-8")
     plots = {path.stem for path in tmp_path.glob("out/*.png")}
     assert plots == {"server-loss", "evaluate-loss", "evaluate-accuracy"}
+
+
+def test_an_error_in_pickled_code_names_its_file_and_line():
+    def train():
+        def step():
+            raise ValueError("diverged")
+
+        step()
+
+    with pytest.raises(ValueError, match="diverged") as raised:
+        pickle.loads(pickle_object(train))()
+    assert [x.path for x in raised.traceback] == [Path(__file__)] * 3
+    assert 'ValueError("diverged")' in str(raised.traceback[-1].statement)
 
 
 def test_only_paths_into_the_copied_folder_are_moved(tmp_path):

@@ -53,7 +53,7 @@ class _Submodels(_OwnModels):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord, None]:
         del server_round
-        states, new = read_replies(replies), State()
+        states, new = read_replies(replies), dict[str, torch.Tensor]()
         for name, old in self.model.items():
             total, shares = torch.zeros_like(old), torch.zeros_like(old)
             for state, share in states:

@@ -200,7 +200,7 @@ def _replay(
     targets: list[float],
 ) -> tuple[float, list[float]]:
     """Send updates with error feedback; return their bytes, and the error of each."""
-    residual, total, errors = Update(), 0.0, []
+    residual, total, errors = dict[str, Tensor](), 0.0, []
     for update, target in zip(updates, targets, strict=True):
         x = {name: t + residual.get(name, 0.0) for name, t in update.items()}
         size, decoded = send(x, target)

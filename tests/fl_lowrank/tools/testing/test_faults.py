@@ -329,7 +329,9 @@ def test_random_faults_cover_all_kinds_and_event_counts_balance() -> None:
         + counts[EventKind.CRASHED_BEFORE_SAVE]
         + counts[EventKind.CRASHED_AFTER_REPLY]
     )
-    assert sent["up"] == counts[EventKind.REQUEST_DELIVERED]
+    assert sent["up"] == (
+        counts[EventKind.HANDLED] + counts[EventKind.CRASHED_AFTER_REPLY]
+    )
     assert counts[EventKind.REPLY_DELIVERED] == (
         sent["up"] - counts[EventKind.REPLY_LOST] + counts[EventKind.REPLY_DUPLICATED]
     )

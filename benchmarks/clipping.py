@@ -1,7 +1,7 @@
-"""What it costs that no decoded update is longer than the client's own.
+"""Tasks that are sensitive to the bound on the norm of a decoded update.
 
 ``python -m benchmarks.clipping`` trains a dense network on digits with ten clients, in
-plain Flower and with a preset, where that limit matters most:
+plain Flower and with a preset. Only the last task adds noise, and so keeps the bound:
 
 - ``descent``: one full-batch step per round. Updates shrink slowly and point the same
   way, so what a round leaves out is hard to make up for.

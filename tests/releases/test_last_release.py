@@ -1,4 +1,4 @@
-"""The last release and this one refuse each other; sampled runs resume cheaply."""
+"""Releases with different protocols refuse each other; sampled runs resume cheaply."""
 
 import logging
 import re
@@ -27,8 +27,12 @@ from tests.releases.peers import OldPeer, start_release
 pytestmark = pytest.mark.ci
 
 #: Release 0.22 is the last one whose default downlink stored replays.
-COMMITS = {"0.22": "fe46292", "0.23": "874d9c6"}
-LAST_RELEASE, LAST_PROTOCOL = "0.23", 14
+COMMITS = {"0.22": "fe46292", "0.23": "874d9c6", "0.24": "7266d22"}
+PROTOCOLS = {"0.23": 14, "0.24": 15}
+#: The last release that speaks another protocol than this one.
+LAST_RELEASE, LAST_PROTOCOL = max(
+    item for item in PROTOCOLS.items() if item[1] != PROTOCOL_VERSION
+)
 SERVERS = {"message": run_message_server, "legacy": run_legacy_server}
 #: The settings that make the model's head personal.
 PERSONAL = {"message": {"personal": ["a1"]}, "legacy": {"personal": -1}}

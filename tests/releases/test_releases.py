@@ -29,6 +29,7 @@ RELEASES = (
     "bf2461b",
     "fe46292",
     "874d9c6",
+    "7266d22",
 )
 SHARD_BYTES = 50_000
 #: The commit, the API and the size of a shard, if it is not the default.

@@ -16,18 +16,7 @@ from tests.releases import names, store
 from tests.releases.app import NUM_CLIENTS, distance
 
 #: The changes since the stored release that the changelog announces.
-ANNOUNCED = {
-    # As in Flower 1.47, the first parameter is `reply_to_message_ids`.
-    *(
-        f"fl_lowrank.{grid}.pull_messages: message_ids has lost its position"
-        for grid in (
-            "strategies:CompressedGrid",
-            "tools.testing:LoopbackGrid",
-            "tools.testing:TimedGrid",
-        )
-    ),
-    "fl_lowrank.strategies:CompressedGrid.pull_messages: **others is gone",
-}
+ANNOUNCED: set[str] = set()
 
 
 def list_changes(released):

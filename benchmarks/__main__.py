@@ -4,7 +4,7 @@ Only missing runs are measured: those that ``docs/results`` lacks, or holds with
 precision policy than today's. An interrupted command therefore continues where it
 stopped. The command also records new and renamed constants, which outdate no run.
 
-A run of an earlier release stays until it is measured again, and its table names that
+A run of an earlier release stays until it is measured again; its file names that
 release.
 """
 

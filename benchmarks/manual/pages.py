@@ -5,7 +5,7 @@ import re
 from .catalog import BENCHMARKS, load_results
 from .families_long import draw_curves
 from .picture import draw_comparison
-from .results import ROOT, Results
+from .results import ROOT
 from .summary import SUMMARIES
 from .tradeoff import draw_families
 
@@ -25,16 +25,6 @@ PICTURES = {
 _BLOCK = re.compile(r"(<!-- results: ([\w-]+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
-def name_releases(results: Results) -> str:
-    """Name the releases that have measured a table's rows."""
-    default, others = (
-        " or ".join(results.list_releases(is_default=flag)) for flag in (True, False)
-    )
-    if others in ("", default):
-        return f"release {default}"
-    return f"release {default} for the default, {others} for other settings"
-
-
 def fill_blocks(text: str) -> str:
     """Regenerate the text between each ``<!-- results: NAME -->`` and its end mark."""
     results = {name: load_results(name) for name in BENCHMARKS}
@@ -45,8 +35,7 @@ def fill_blocks(text: str) -> str:
         table = BENCHMARKS[name].tabulate(results[name])
         minutes = results[name].count_minutes()
         command = f"`python -m benchmarks {name} --renew`"
-        runs = f"{name_releases(results[name])}; runs of {minutes:.0f} min in total"
-        return f"{table}\nCommand: {command} ({runs}).\n"
+        return f"{table}\nCommand: {command} (runs of {minutes:.0f} min in total).\n"
 
     return _BLOCK.sub(lambda found: found[1] + generate(found[2]), text)
 

@@ -119,16 +119,6 @@ class Results:
         """Whether all runs are stored, with today's policy or an earlier release's."""
         return len(self._list_valid_runs()) == len(self._wanted)
 
-    def list_releases(self, *, is_default: bool) -> list[str]:
-        """Return the releases of the default's runs, or of other compressed runs."""
-        releases = {
-            self._get_release(run)
-            for run in self._runs
-            if (setup := self._benchmark.describe(**run["settings"])) is not None
-            and setup.is_default == is_default
-        }
-        return sorted(releases)
-
     def add(self, settings: Settings, figures: Figures, minutes: float) -> None:
         """Add a run in place of an earlier one, and rewrite the file."""
         short = {name: float(f"{value:.6g}") for name, value in figures.items()}

@@ -253,14 +253,6 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
     )
 
 
-def summarize_releases(results: Mapping[str, Results]) -> str:
-    """Return the README's sentence on the releases that the figures come from."""
-    found = {
-        x for runs in results.values() for x in runs.list_releases(is_default=True)
-    }
-    return f"The default was measured with release {' or '.join(sorted(found))}.\n"
-
-
 def summarize_families(results: Mapping[str, Results]) -> str:
     """Return the README's table of the three families and top-k."""
     return families_long.tabulate_highlights(results["families-long"])
@@ -274,10 +266,10 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
     first, *_ = read_round(compressed=True, is_first=True)
     later, *_ = read_round(compressed=True)
     return (
-        f"At {mbit} Mbit/s with TLS, the first {_link('deployed round', 'slow-links')} "
-        f"of ResNet-18 took **{first:.0f} s instead of {plain:.0f} s** in one run, and "
-        f"later rounds {later:.0f} s. Without a smaller chunk size, plain Flower "
-        "completes no round there. On fast links, small models take longer.\n"
+        f"At {mbit} Mbit/s with TLS, plain Flower needs a smaller chunk size to finish a "
+        f"{_link('deployed round', 'slow-links')} of ResNet-18. In one run, its first "
+        f"round then took **{plain:.0f} s, and ours {first:.0f} s** (later rounds "
+        f"{later:.0f} s). On fast links, small models take longer.\n"
     )
 
 
@@ -341,7 +333,6 @@ SUMMARIES = {
     "losses": summarize_losses,
     "family-highlights": summarize_families,
     "typical-saving": summarize_typical_saving,
-    "releases": summarize_releases,
     "round-times": summarize_round_times,
     "slow-client": slow_client.tabulate,
     "main-costs": summarize_main_costs,

@@ -1,5 +1,6 @@
-"""The manual's figures come from stored runs, whose release it names."""
+"""The manual's figures come from stored runs, which name their release."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -15,9 +16,7 @@ ADVICE = "run python -m benchmarks"
 
 
 @pytest.mark.parametrize("name", BENCHMARKS)
-def test_all_runs_have_the_policy_of_the_release_that_their_table_names(
-    name: str,
-) -> None:
+def test_all_runs_have_the_policy_of_the_release_that_they_name(name: str) -> None:
     results = load_results(name)
     assert results.is_complete, "; ".join(
         [*list_changes(results.recorded, results.policy), f"{ADVICE} {name}"]
@@ -68,6 +67,10 @@ def test_a_run_of_an_earlier_release_stays_until_it_is_measured_again(
     def describe(preset):
         return preset and Setup({"preset": preset})
 
+    def read_releases():
+        stored = json.loads(path.read_text("utf-8"))
+        return [run.get("release", stored["release"]) for run in stored["runs"][1:]]
+
     path = tmp_path / "runs.json"
     _, default, compact = runs = [{"preset": x} for x in (None, "default", "compact")]
     benchmark = Benchmark(dict, runs, str, describe=describe)
@@ -80,19 +83,18 @@ def test_a_run_of_an_earlier_release_stays_until_it_is_measured_again(
     results = Results(path, benchmark)
     assert results.is_complete
     assert results.list_missing() == [default, compact]
-    assert pages.name_releases(results) == "release 0.1"
+    assert read_releases() == ["0.1", "0.1"]
 
     results.add(default, {"up": 2.0}, 0.5)
     results = Results(path, benchmark)
     assert results.is_complete
     assert (results.select("up"), results.list_missing()) == ([1, 2, 1], [compact])
-    mixed = f"release {RELEASE} for the default, 0.1 for other settings"
-    assert pages.name_releases(results) == mixed
+    assert read_releases() == [RELEASE, "0.1"]
 
     results.add(compact, {"up": 3.0}, 0.5)
     results = Results(path, benchmark)
     assert (results.select("up"), results.list_missing()) == ([1, 2, 3], [])
-    assert pages.name_releases(results) == f"release {RELEASE}"
+    assert read_releases() == [RELEASE, RELEASE]
 
 
 def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:

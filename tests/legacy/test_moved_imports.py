@@ -24,11 +24,13 @@ NAMES = {
     "parameter": "ndarrays_to_parameters parameters_to_ndarrays",
     "context": "Context",
     "message": "Error Message Metadata",
-    "record": "Array ArrayRecord ConfigRecord MetricRecord RecordDict",
+    "record": "Array ArrayRecord ConfigRecord MetricRecord RecordDict "
+    "ConfigsRecord MetricsRecord ParametersRecord RecordSet array_from_numpy",
     "client": "Client",
     "numpy_client": "NumPyClient",
     "app": "start_client start_numpy_client",
     "typing": "ClientFn ClientFnExt",
+    "utils": "make_ffn",
     "client_app": "ClientApp",
     "comms_mods": "arrays_size_mod message_size_mod",
     "parameters_size_mod": "arrays_size_mod",
@@ -46,6 +48,12 @@ NAMES = {
 
 def test_the_table_has_the_imports_of_real_apps():
     assert NAMES.keys() <= {old.rpartition(".")[2] for old in MOVES}
+
+
+@pytest.mark.parametrize("name", ["Mod", "ClientAppCallable"])
+def test_the_types_of_a_mod_have_their_own_row(name):
+    """They have not moved to the same module as the other names of their old one."""
+    assert MOVES[f"flwr.client.typing.{name}"] == "flwr.clientapp.typing"
 
 
 @pytest.mark.parametrize(("old", "new"), MOVES.items())

@@ -266,10 +266,10 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
     first, *_ = read_round(compressed=True, is_first=True)
     later, *_ = read_round(compressed=True)
     return (
-        f"At {mbit} Mbit/s with TLS, plain Flower needs a smaller chunk size to finish a "
-        f"{_link('deployed round', 'slow-links')} of ResNet-18. In one run, its first "
-        f"round then took **{plain:.0f} s, and ours {first:.0f} s** (later rounds "
-        f"{later:.0f} s). On fast links, small models take longer.\n"
+        f"At {mbit} Mbit/s with TLS, plain Flower needs a smaller chunk size to "
+        f"finish a {_link('deployed round', 'slow-links')} of ResNet-18. In one run, "
+        f"its first round then took **{plain:.0f} s, and ours {first:.0f} s** (later "
+        f"rounds {later:.0f} s). On fast links, small models take longer.\n"
     )
 
 

@@ -1,6 +1,7 @@
 """The manual's figures come from stored runs, which name their release."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,19 @@ def test_the_pictures_show_the_stored_figures(path: Path, tmp_path: Path) -> Non
     pages.PICTURES[path](load_results(path.stem), tmp_path / "new.png")
     with Image.open(path) as stored, Image.open(tmp_path / "new.png") as new:
         assert stored.info[picture.DIGEST_KEY] == new.info[picture.DIGEST_KEY], ADVICE
+
+
+def test_the_page_on_byte_limits_quotes_the_worst_losses_of_its_table() -> None:
+    section = (FOLDER / "README.md").read_text("utf-8").split("### Byte limits")[1]
+    rows = re.findall(r"\| 1/(\d+) \|.*?(\S+) ±.*?(\S+) ±", section.split("##")[0])
+    worst = [
+        f"{max(-float(row[column]) for row in rows if row[0] == divisor):.1f}"
+        for column in (1, 2)
+        for divisor in ("4", "8", "20")
+    ]
+    page = (FOLDER.parent / "how-to" / "device-limits.md").read_text("utf-8")
+    paragraph = page.split("## Choosing a limit")[1].split("![")[0]
+    assert re.findall(r"\d+\.\d+", paragraph) == worst
 
 
 def test_runs_are_paired_whatever_order_they_end_in(tmp_path: Path) -> None:

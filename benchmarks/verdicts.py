@@ -20,7 +20,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
 from fl_lowrank.compare import compare_app
-from fl_lowrank.compare.process import run_here
+from tests.support.local_jobs import run_here
 
 _LEARNING_RATES = {"stable": 0.1, "chaotic": 8.0}
 _UPLINKS = ("identity()", "topk(k=2)")

@@ -13,10 +13,10 @@ import numpy as np
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.flower.chunks import CHUNK_VARIABLE, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES
 from simulations.data import load_dataset
-from simulations.runner.app_folder import copy_app
 from tests.deployment.certificates import create_tls_options
 from tests.deployment.counting_proxy import Link
 from tests.deployment.federation import Federation
+from tests.support.app_copy import copy_app
 
 from .. import sockets
 from . import slow_client

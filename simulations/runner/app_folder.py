@@ -1,10 +1,8 @@
 """Write the simulations' Flower app into a folder that contains nothing else."""
 
-import shutil
-import tomllib
 from pathlib import Path
 
-from ..config import PROJECT_FOLDER, Settings
+from ..config import Settings
 from .toml_text import format_value
 
 _MODULES = {
@@ -49,19 +47,4 @@ def write_app(folder: Path, settings: Settings) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     for name, text in (_MODULES | {"pyproject.toml": _PROJECT + config}).items():
         (folder / name).write_text(text, encoding="utf-8")
-    return folder
-
-
-def copy_app(folder: Path) -> Path:
-    """Copy a clone's app, which contains all of fl-lowrank; return `folder`.
-
-    ``flwr run`` examines every file below an app's folder. In a clone that includes
-    ``.venv`` and earlier results, which would delay each run by many seconds.
-    """
-    project = tomllib.loads((PROJECT_FOLDER / "pyproject.toml").read_text("utf-8"))
-    for pattern in ("pyproject.toml", *project["tool"]["flwr"]["app"]["fab-include"]):
-        for source in PROJECT_FOLDER.glob(pattern):
-            target = folder / source.relative_to(PROJECT_FOLDER)
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, target)
     return folder

@@ -9,7 +9,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from simulations.runner.toml_text import format_value
@@ -17,6 +16,7 @@ from simulations.storage.results import RunFolder
 from tests.deployment.counting_proxy import LOOPBACK, Link
 from tests.deployment.fork_server import start_fork_server
 from tests.deployment.node import TIMEOUT_SECONDS, Node, wait_for
+from tests.support.app_copy import copy_app
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 _PROJECT = """

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from fl_lowrank.flower.serialization import unpack
-from simulations.runner.app_folder import copy_app
 from simulations.runner.processes import marked_processes
 from simulations.runner.superlink import CONNECTION
 from tests.deployment.certificates import create_tls_options, make_key
@@ -17,6 +16,7 @@ from tests.deployment.scenario import (
     check_recovery,
     run_with_two_failures,
 )
+from tests.support.app_copy import copy_app
 from tests.support.simulation_runs import ROUNDED, decentralised_in_process
 
 pytestmark = pytest.mark.timeout(1800)

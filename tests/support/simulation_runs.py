@@ -15,10 +15,10 @@ import psutil
 
 from simulations.decentralised.arguments import parse_run_arguments
 from simulations.decentralised.driver import LocalTraining
-from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from simulations.storage.results import Round, RunFolder
+from tests.support.app_copy import copy_app
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: Ray starts one worker instead of one per core; each spends seconds on imports.

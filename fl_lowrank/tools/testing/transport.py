@@ -9,15 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, cast
 
-from flwr.app import Array, Error, Message, Metadata
+from flwr.app import Array, Message
 
 from ...flower.internals import (
     SUPERLINK_NODE_ID,
-    SYSTEM_MESSAGE_TYPE,
-    ErrorCode,
     ProtoMessage,
     TaskIdentity,
-    make_message,
     message_from_proto,
     message_to_proto,
 )
@@ -93,25 +90,3 @@ def _bytes_in(value: object) -> bytes:
     if isinstance(value, Array):
         return value.data
     return value if isinstance(value, bytes) else b""
-
-
-def superlink_error(request: Metadata, code: int, now: float) -> Message:
-    """Return the error reply that the SuperLink itself creates for a request.
-
-    Source and destination are both the SuperLink, so only the request identifies the
-    node. For an expired request, the message type is lost too.
-    """
-    forgotten = code == ErrorCode.MESSAGE_UNAVAILABLE
-    metadata = Metadata(
-        run_id=request.run_id,
-        message_id="",
-        src_node_id=SUPERLINK_NODE_ID,
-        dst_node_id=SUPERLINK_NODE_ID,
-        reply_to_message_id=request.message_id,
-        group_id="" if forgotten else request.group_id,
-        created_at=now,
-        ttl=0.0 if forgotten else max(request.created_at + request.ttl - now, 0.0),
-        message_type=SYSTEM_MESSAGE_TYPE if forgotten else request.message_type,
-    )
-    reason = "The request has expired." if forgotten else "The node is offline."
-    return make_message(metadata=metadata, error=Error(code=code, reason=reason))

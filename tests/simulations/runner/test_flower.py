@@ -9,10 +9,10 @@ import pytest
 from flwr.common.config import parse_config_args
 
 from simulations.errors import SimulationError
-from simulations.runner.app_folder import copy_app
 from simulations.runner.flower import to_toml
 from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from simulations.storage.results import RunFolder
+from tests.support.app_copy import copy_app
 from tests.support.simulation_runs import ONE_WORKER, REPOSITORY, Started, run
 
 pytestmark = pytest.mark.timeout(600)

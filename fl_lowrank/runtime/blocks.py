@@ -15,7 +15,7 @@ import weakref
 from bisect import bisect
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from io import BytesIO
 from logging import WARNING
@@ -24,6 +24,7 @@ from pathlib import Path
 from ..errors import log
 from .files import name_temporary_file
 from .system import (
+    READ_MOVES_POSITION,
     call_around_fork,
     has_writer,
     open_unnamed_file,
@@ -44,9 +45,13 @@ class Block:
         weakref.finalize(self, _WRITER.release, file, extent).atexit = False
 
     def read_into(self, buffer: memoryview) -> None:
-        """Fill a buffer that has the size of the block."""
+        """Fill a buffer that has the size of the block.
+
+        While a block exists, its file stays open and its bytes stay as they are. So
+        reads need not wait for each other, for writes or for forks.
+        """
         end = self._extent[1]
-        with _WRITER.locked():
+        with _WRITER.locked() if READ_MOVES_POSITION else nullcontext():
             while buffer:  # a single call reads at most 2 GB
                 count = read_at(self._file.stream, buffer, end - len(buffer))
                 if not count:

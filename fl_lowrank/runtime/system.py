@@ -21,6 +21,8 @@ from pathlib import Path
 _IN_USE_SECONDS = 5.0 if sys.platform == "win32" else 0.0
 _POLL_SECONDS = 0.01
 _MAX_READ_BYTES = 2**30  # macOS rejects reads of 2 GB or more
+#: Whether `read_at` moves the file's position, so that threads must take turns.
+READ_MOVES_POSITION = sys.platform == "win32"
 
 #: Signals that ask a process to exit, other than Ctrl+C.
 if sys.platform == "win32":

@@ -149,3 +149,16 @@ def test_forks_between_writes_open_no_further_files() -> None:
             counts.add(len(kept[0]._file.children))
     assert counts == {1}
     assert len({block._file for block in kept}) == 1
+
+
+@pytest.mark.parametrize("moves_position", [False, True], ids=["posix", "windows"])
+def test_reads_take_turns_only_if_they_share_a_position(moves_position, monkeypatch):
+    block, read_at, is_locked = write(b"abc"), blocks.read_at, []
+
+    def read(*arguments):
+        is_locked.append(blocks._WRITER._lock.locked())
+        return read_at(*arguments)
+
+    monkeypatch.setattr(blocks, "READ_MOVES_POSITION", moves_position)
+    monkeypatch.setattr(blocks, "read_at", read)
+    assert (bytes(block), is_locked) == (b"abc", [moves_position])

@@ -22,7 +22,7 @@ from tests.support.sources import (
 #: What a package may import besides the standard library and, relatively, itself.
 PACKAGES: dict[str, set[str]] = {
     "fl_lowrank": {
-        *("torch", "numpy", "constriction", "zlib_ng", "networkx", "cvxpy"),
+        *("torch", "numpy", "constriction", "zlib_ng", "psutil", "networkx", "cvxpy"),
     },
     "clients": {"fl_lowrank", "filelock", "flwr", "torch", "numpy"},
     "strategies": {"fl_lowrank", "flwr", "torch", "numpy"},

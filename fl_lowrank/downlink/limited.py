@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from ..compressors import Budget
 from ..model.codec import ModelCodec
 from ..model.lazy import NumpyViews
+from ..model.side_by_side import map_jobs
 from ..plan.downlink import Plans, apply_findings
 from ..plan.rules import ArrayPlan, Mode, Reason
 from ..plan.values import compute_squared_norm
@@ -71,7 +72,7 @@ class Cutter:
         )
         plans = self._plan_arrays()
         delta = Delta(self.held, sender.target, precision, plans, None, {}, sender.rng)
-        data = delta.compress()
+        (data,) = map_jobs(Delta.compress, [delta], sender.target.lossy)
         return len(data), (delta, data)
 
     def _plan_arrays(self) -> Plans:

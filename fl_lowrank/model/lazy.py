@@ -5,8 +5,10 @@ The latter two return a plain dict if all tensors are in RAM, as for a small mod
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from io import BufferedIOBase
 from typing import Any
 
@@ -19,6 +21,21 @@ from ..runtime.blocks import Block, write_block
 from ..types import Tensors
 from ..wire.payloads import Layout, TensorLayout
 from .shards import exceeds_shard
+
+_keeps_in_ram = ContextVar("keeps_in_ram", default=False)
+
+
+@contextmanager
+def keep_in_ram() -> Iterator[None]:
+    """Let `provide` and `TensorStore` keep the tensors of a large model in RAM.
+
+    That only saves time: the shards, and so all results, stay the same.
+    """
+    token = _keeps_in_ram.set(True)
+    try:
+        yield
+    finally:
+        _keeps_in_ram.reset(token)
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,6 +102,8 @@ def provide(layout: Layout, load: Callable[[str], Tensor]) -> Tensors:
     """Return the tensors that ``load`` gives by name; lazily if they exceed a shard."""
     if not exceeds_shard(layout):
         return {name: load(name) for name in layout}
+    if _keeps_in_ram.get():
+        load = cache(load)
     return LazyTensors({n: Deferred(t, partial(load, n)) for n, t in layout.items()})
 
 
@@ -149,7 +168,7 @@ class TensorStore:
     """
 
     def __init__(self, layout: Layout, *, to_disk: bool = False) -> None:
-        self._is_large = to_disk or exceeds_shard(layout)
+        self._is_large = to_disk or (exceeds_shard(layout) and not _keeps_in_ram.get())
 
     def add(self, x: Tensor) -> Source:
         """Store a CPU tensor, and return its source."""

@@ -94,8 +94,7 @@ def find_distorted(values: NDArray[Any], decoded: NDArray[Any]) -> NDArray[np.in
     """Return the flat indices of variances that the downlink decodes too far off."""
     places = _list_variances(values, values)
     wanted, found = _take(places, values, decoded)
-    places = places.compress(abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted)
-    return np.union1d(places, find_flipped(values, decoded))
+    return places.compress(abs(found - wanted) > _MAX_DOWNLINK_ERROR * wanted)
 
 
 def find_flipped(values: NDArray[Any], changed: NDArray[Any]) -> NDArray[np.int64]:

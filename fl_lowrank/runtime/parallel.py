@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
+from threading import local
 
 import torch
 
@@ -18,6 +19,14 @@ from .default_device import cpu_by_default, find_thread_limiters
 _AHEAD_BYTES = 2**28  # RAM limit for results that are not yet consumed
 #: The limit for workers that cannot be restricted to a share of PyTorch's threads.
 _MAX_UNLIMITED_WORKERS = 2
+
+
+class _ThreadState(local):
+    #: The cores that a thread's workers may use, within `use_serial_operators`.
+    cores = 0
+
+
+_thread = _ThreadState()
 
 
 def map_in_threads[Item, Result](
@@ -40,7 +49,9 @@ def map_in_threads[Item, Result](
         Largest number of items in progress. They share PyTorch's threads.
     """
     function = cpu_by_default()(function)
-    threads = torch.get_num_threads()
+    if _thread.cores:
+        function = use_serial_operators()(function)
+    threads = _thread.cores or torch.get_num_threads()
     count = min(threads, _AHEAD_BYTES // max(num_bytes, 1), most or threads)
     if count > _MAX_UNLIMITED_WORKERS and not find_thread_limiters():
         count = _MAX_UNLIMITED_WORKERS
@@ -58,6 +69,23 @@ def map_in_threads[Item, Result](
                 yield ahead.popleft().result()
         while ahead:
             yield ahead.popleft().result()
+
+
+@contextmanager
+def use_serial_operators() -> Iterator[None]:
+    """Compute each operator in one thread; `map_in_threads` still uses all cores.
+
+    A sum or a product that PyTorch divides among threads is rounded differently for
+    each number of threads. Windows cannot limit one thread alone, so nothing changes.
+    """
+    outer, threads = _thread.cores, torch.get_num_threads()
+    _thread.cores = outer or threads
+    _limit_threads(1)
+    try:
+        yield
+    finally:
+        _limit_threads(threads)
+        _thread.cores = outer
 
 
 @contextmanager
@@ -81,5 +109,9 @@ def _set_up_worker(num_threads: int, is_grad_enabled: bool) -> None:
     """Give a new thread its share of PyTorch's threads, and the caller's grad mode."""
     torch.set_grad_enabled(is_grad_enabled)
     torch.get_num_threads()  # a thread's first call would overwrite the limits
+    _limit_threads(num_threads)
+
+
+def _limit_threads(count: int) -> None:
     for limit in find_thread_limiters():
-        limit(num_threads)
+        limit(count)

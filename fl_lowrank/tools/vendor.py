@@ -25,7 +25,7 @@ from ..runtime.system import escape_unencodable_output
 PACKAGE = Path(__file__).parents[1]
 #: Packages to install in addition to Flower and PyTorch. PyTorch depends on filelock,
 #: but accepts older versions.
-REQUIREMENTS = ("filelock>=3.30", "zlib-ng")
+REQUIREMENTS = ("filelock>=3.30", "psutil", "zlib-ng")
 #: Marks a folder as a vendored copy. It is Markdown because Flower bundles only known
 #: file types.
 NOTE = "VENDORED.md"

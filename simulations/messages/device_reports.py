@@ -15,11 +15,9 @@ logger = logging.getLogger("flwr")
 
 DEVICE_KEY = "device"
 _MAX_NAME = 100
-_HIDDEN_GPU = (
-    "Clients have trained on cpu, although the server has a GPU. Ray hides GPUs from "
-    "clients that ask for none; stop the local SuperLink and set "
-    "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0, or add client-resources-num-gpus=0.25 to "
-    "the federation config"
+_UNUSED_GPU = (
+    "Clients have trained on cpu, although the server has a GPU; their lines in the "
+    "log may say why. Set device='cuda' to insist on a GPU"
 )
 _NO_GPU = "The workers of the Ray cluster may also have no GPU"
 
@@ -44,7 +42,7 @@ def read_devices(replies: Iterable[Message]) -> set[str]:
 def log_devices(devices: Collection[str], *, expects_gpu: bool) -> None:
     """Log the clients' devices, with the remedy if none is the expected GPU."""
     if expects_gpu and set(devices) == {"cpu"}:
-        logger.warning(f"{_HIDDEN_GPU}. {_NO_GPU}" if _uses_cluster() else _HIDDEN_GPU)
+        logger.warning(f"{_UNUSED_GPU}. {_NO_GPU}" if _uses_cluster() else _UNUSED_GPU)
     else:
         logger.info("Clients have trained on %s", " and ".join(sorted(devices)))
 

@@ -11,8 +11,6 @@ from ..data.dataset import DATA_VARIABLE
 from ..errors import SimulationError
 from ..settings.sources import START_FOLDER_VARIABLE
 
-#: Without this setting, Ray hides the GPU from clients that reserve no share of it.
-SHOW_GPUS = {"RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0"}
 _CONNECT_SECONDS = 10.0
 
 
@@ -43,5 +41,5 @@ def cluster_environment(address: str) -> dict[str, str]:
     """
     names = (DATA_VARIABLE, STATE_FOLDER_VARIABLE, START_FOLDER_VARIABLE, MODULES)
     passed = {name: os.environ[name] for name in names if os.environ.get(name)}
-    job = {"runtime_env": {"env_vars": passed | SHOW_GPUS}}
+    job = {"runtime_env": {"env_vars": passed}}
     return {"RAY_ADDRESS": address, "RAY_JOB_CONFIG_JSON_ENV_VAR": json.dumps(job)}

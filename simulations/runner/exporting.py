@@ -16,7 +16,6 @@ from ..experiments import Run
 from ..settings.sources import START_FOLDER_VARIABLE, find_file, is_data_file, is_source
 from ..storage.results import CHECKPOINT_FILE
 from .app_folder import write_app
-from .cluster import SHOW_GPUS
 from .gpus import gpu_share
 from .local_ray import CLUSTER_CONFIG, NO_REPORTS, THIS_MACHINE_ONLY
 from .superlink import NO_TELEMETRY
@@ -82,8 +81,6 @@ def _list_instructions(export: Export) -> Iterator[str]:
     yield _format_export(NO_TELEMETRY)
     yield _format_export({"FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1"})
     yield _format_export(THIS_MACHINE_ONLY) + "  # not for a cluster"
-    yield "  # Simulated clients see the GPU, and share it."
-    yield _format_export(SHOW_GPUS)
     if variables := _collect_user_variables(sources):
         yield "  # The app finds your code and data."
         yield _format_export(variables)

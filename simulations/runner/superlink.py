@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import SimulationError, strip_colours
-from .cluster import SHOW_GPUS, cluster_environment
+from .cluster import cluster_environment
 from .local import answers, command, free_port, make_socket_folder
 from .local_ray import NO_REPORTS, local_environment, make_home
 from .processes import MARK, stop_marked_processes
@@ -135,7 +135,6 @@ class LocalSuperLink:
             "FLWR_HOME": str(self._home),
             **NO_TELEMETRY,
             **NO_REPORTS,
-            **SHOW_GPUS,
         }
         if self._import_folder is not None:
             folders = str(self._import_folder), environment.get("PYTHONPATH")

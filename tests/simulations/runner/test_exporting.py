@@ -72,7 +72,7 @@ def test_the_printed_settings_are_those_of_the_manual(capsys, pytestconfig):
         "utf-8"
     )
     lines = [x for x in page.splitlines() if x.startswith(("export ", "test -e"))]
-    assert len(lines) == 6
+    assert len(lines) == 5
     for line in lines:
         assert line.partition("#")[0].strip() in text
 

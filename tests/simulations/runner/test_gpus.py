@@ -316,14 +316,14 @@ def test_the_log_names_the_devices_once(server, tmp_path, monkeypatch, caplog):
     with SimulatedGpu():
         train_over_loopback(2, settings)
     (line,) = (x for x in caplog.messages if "Clients have trained on cpu" in x)
-    assert ("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO=0" in line) == (server == GPU)
+    assert ("although the server has a GPU" in line) == (server == GPU)
 
 
 @pytest.mark.parametrize("address", ["", "local", "127.0.0.1:6379"])
 def test_the_log_adds_that_a_cluster_may_have_no_gpu(address, monkeypatch, caplog):
     monkeypatch.setenv("RAY_ADDRESS", address)
     log_devices({"cpu"}, expects_gpu=True)
-    assert "Ray hides GPUs" in caplog.text
+    assert "although the server has a GPU" in caplog.text
     assert ("may also have no GPU" in caplog.text) == (":" in address)
 
 

@@ -50,6 +50,8 @@ ADDED_KEYS = {
     "proximal-mu": 0.01,
     **dict.fromkeys(LIMIT_KEYS, NO_LIMIT),
     "limited-fraction": 1.0,
+    "lr-decay": 1.0,
+    "max-grad-norm": 0.0,
 }
 #: No number in the run config may exceed this, unless its option sets another limit.
 option = functools.partial(options.option, most=1e9)
@@ -191,13 +193,25 @@ class Settings(TaskSettings):
         least=1e-6,
         most=1,
     )
+    lr_decay: float = option(
+        1.0,
+        "Factor by which the learning rate is multiplied after each round.",
+        least=1e-6,
+        most=1,
+    )
     momentum: float = option(0.0, "Momentum of the clients' sgd.", least=0, most=1)
     weight_decay: float = option(0.0, "Weight decay of the clients' sgd.", least=0)
+    max_grad_norm: float = option(
+        0.0,
+        "Norm to which the gradient of each local step is clipped; 0 does not clip.",
+        least=0,
+    )
     augment: str = option("none", AUGMENT_HELP, choices=AUGMENTATIONS)
     precision: str = option(
         "float32",
         "Dtype of matrix multiplications in local training (mixed precision); "
-        "parameters and updates are always float32.",
+        "parameters and updates are always float32. With float32, a GPU's "
+        "convolutions still use TF32, as they do by default in PyTorch.",
         choices=PRECISIONS,
     )
     device: str = option(
@@ -420,6 +434,12 @@ class Settings(TaskSettings):
         upload, download = (0 if text == NO_LIMIT else int(text) for text in texts)
         return upload, download
 
+    @property
+    def sends_whole_models(self) -> bool:
+        """Whether the settings leave the downlink of `Compressed` uncompressed."""
+        follows_uplink = self.downlink == AUTO
+        return (self.uplink if follows_uplink else self.downlink) == "identity()"
+
     def count_limited(self, num_clients: int) -> int:
         """Return the number of clients that have the limits."""
         # Without rounding, 0.28 * 25 would exceed 7.
@@ -439,7 +459,8 @@ class Settings(TaskSettings):
         if self.num_rounds == 1:
             return self.lr
         end = self.lr * self.lr_end_factor
-        return Cosine(self.lr, end, rounds=self.num_rounds).of(server_round)
+        annealed = Cosine(self.lr, end, rounds=self.num_rounds).of(server_round)
+        return annealed * self.lr_decay ** (server_round - 1)
 
 
 def default_run_config() -> dict[str, Any]:

@@ -14,7 +14,7 @@ from .fashion import (
 )
 from .shakespeare import SHAKESPEARE
 from .tradeoff import TRADEOFF
-from .whole_runs import CIFAR, NIID_BENCH
+from .whole_runs import CIFAR, CIFAR_RESNET, NIID_BENCH
 
 EXPERIMENTS = {
     "digits": DIGITS,
@@ -25,6 +25,7 @@ EXPERIMENTS = {
     "device-limits": DEVICE_LIMITS,
     "niid-bench": NIID_BENCH,
     "cifar": CIFAR,
+    "cifar-resnet": CIFAR_RESNET,
     "fashion": FASHION,
     "fashion-methods": FASHION_METHODS,
     "fashion-downlink": FASHION_DOWNLINK,

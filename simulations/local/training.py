@@ -3,7 +3,7 @@
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from logging import WARNING
 from typing import Any, NamedTuple, Protocol
 
@@ -22,6 +22,8 @@ from ..models.outputs import compute_logits, get_device
 from .augmentation import augment_batch
 
 _EVALUATION_BATCH_SIZE = 256
+#: The samples that move to a GPU at once. Their augmentation takes five times as much.
+_UPLOAD_BYTES = 2**24
 
 PRECISIONS = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
@@ -94,12 +96,15 @@ class SGD:
         """See `Optimizer`."""
         if not self._velocities:  # created lazily, to match the parameters' layout
             self._velocities = [torch.zeros_like(p) for p in self._parameters]
-        for p, v in zip(self._parameters, self._velocities, strict=True):
-            if p.grad is not None:  # frozen and unused parameters have none
-                v.mul_(self._momentum).add_(p.grad)
-                if self._weight_decay:
-                    v.add_(p, alpha=self._weight_decay)
-                p.sub_(v, alpha=self._lr)
+        pairs = zip(self._parameters, self._velocities, strict=True)
+        # Frozen and unused parameters have no gradient.
+        if used := [(p, p.grad, v) for p, v in pairs if p.grad is not None]:
+            parameters, gradients, velocities = zip(*used, strict=True)
+            torch._foreach_mul_(velocities, self._momentum)
+            torch._foreach_add_(velocities, gradients)
+            if self._weight_decay:
+                torch._foreach_add_(velocities, parameters, alpha=self._weight_decay)
+            torch._foreach_sub_(parameters, velocities, alpha=self._lr)
 
 
 def adamw(model: nn.Module, lr: float) -> torch.optim.AdamW:
@@ -130,47 +135,83 @@ def train_locally(
     precision: str = "float32",
     augment: str = "none",
     proximal_mu: float = 0.0,
+    max_grad_norm: float = 0.0,
 ) -> float:
     """Train a model in place with cross-entropy, and return the mean loss.
 
     Batches, augmentation and dropout depend only on the seed. A nonzero `steps`
     overrides `epochs`. `precision` is the dtype of matrix multiplications; parameters,
-    sums and optimizer steps are always float32. Only one batch at a time moves to the
-    model's device. FedProx's term, `proximal_mu` / 2 times the squared distance from
-    the given model, enters the gradients but not the returned loss.
+    sums and optimizer steps are always float32. FedProx's term, `proximal_mu` / 2 times
+    the squared distance from the given model, enters the gradients but not the returned
+    loss. A nonzero `max_grad_norm` then clips the gradients. No step waits for a GPU.
     """
     x = channels_last(model, x)
     model.train()
     device, parameters = get_device(model), list(model.parameters())
-    anchors = {
-        p: p.detach().clone() for p in parameters if proximal_mu and p.requires_grad
-    }
-    losses, rng = [], np.random.default_rng(seed)
+    pulled = [p for p in parameters if proximal_mu and p.requires_grad]
+    anchors = [p.detach().clone() for p in pulled]
+    losses = []
     num_steps = steps or epochs * math.ceil(len(y) / batch_size)
+    batches = [*itertools.islice(_batches(len(y), batch_size, seed), num_steps)]
     with seed_generators(seed, device):
-        for chosen in itertools.islice(_batches(len(y), batch_size, seed), num_steps):
-            batch = chosen.to(y.device)
-            samples = augment_batch(x[batch].to(device), augment, rng)
+        for samples, labels in _load_batches(x, y, batches, device, augment, seed):
             try:
                 with autocast_to(precision, device):
                     logits = compute_logits(model, samples)
-                    loss = functional.cross_entropy(logits, y[batch].to(device))
+                    loss = functional.cross_entropy(logits, labels)
             except Exception as error:
-                is_leftover = len(batch) == 1 and min(batch_size, len(y)) > 1
+                is_leftover = len(labels) == 1 and min(batch_size, len(y)) > 1
                 if is_leftover and not is_memory_error(error):
                     continue  # BatchNorm, or a layer after `squeeze()`, needs two
                 raise
             optimizer.zero_grad()
             loss.backward()
             _densify_gradients(parameters)
-            for p, anchor in anchors.items():
-                pull = (p.detach() - anchor).mul_(proximal_mu)
-                p.grad = pull if p.grad is None else p.grad.add_(pull)
+            if pulled:
+                _add_proximal_gradients(pulled, anchors, proximal_mu)
+            if max_grad_norm:
+                nn.utils.clip_grad_norm_(parameters, max_grad_norm)
             optimizer.step()
             losses.append(loss.detach())
+    optimizer.zero_grad()
     if is_builtin(model):
         model.to(memory_format=torch.contiguous_format)
     return float(torch.stack(losses).mean())
+
+
+def _load_batches(
+    x: Tensor,
+    y: Tensor,
+    batches: Sequence[Tensor],
+    device: torch.device,
+    augment: str,
+    seed: int,
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the augmented samples and the labels of each batch, on a device.
+
+    An upload waits until a GPU has finished its work, so many batches move together.
+    """
+    rng, count = np.random.default_rng(seed), 1
+    if device.type != "cpu":
+        count = max(_UPLOAD_BYTES // (len(batches[0]) * x[0].nbytes), 1)
+    for some in itertools.batched(batches, count, strict=False):
+        chosen, sizes = torch.cat(some).to(y.device), [*map(len, some)]
+        samples = augment_batch(x[chosen].to(device), augment, rng, sizes)
+        labels = y[chosen].to(device)
+        yield from zip(samples.split(sizes), labels.split(sizes), strict=True)
+
+
+@torch.no_grad()
+def _add_proximal_gradients(
+    parameters: Sequence[Tensor], anchors: Sequence[Tensor], mu: float
+) -> None:
+    """Add the gradient of FedProx's term, which unused parameters get too."""
+    pulls = torch._foreach_sub([*parameters], [*anchors])
+    torch._foreach_mul_(pulls, mu)
+    gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
+    torch._foreach_add_(gradients, pulls)
+    for p, gradient in zip(parameters, gradients, strict=True):
+        p.grad = gradient
 
 
 def _densify_gradients(parameters: Iterable[nn.Parameter]) -> None:

@@ -6,11 +6,12 @@ K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition",
 2016, arXiv 1512.03385: section 4.2 (ResNet-20: three widths, shortcuts without
 parameters) and table 1 (ResNet-18: four widths, projections).
 
-Unlike in the paper, ResNet-18 starts with a 3 x 3 convolution of stride 1 instead of a
+Unlike in the paper, `Residual` starts with a 3 x 3 convolution of stride 1 instead of a
 7 x 7 one of stride 2 and pooling, as is common for small images.
 """
 
 from dataclasses import dataclass
+from functools import partial
 
 from torch import Tensor, nn
 from torch.nn import functional
@@ -82,6 +83,21 @@ class Residual:
                 width = outputs
         layers += [nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(width, num_classes)]
         return nn.Sequential(*layers)
+
+
+class GroupNormResNet:
+    """torchvision's ResNet-18, with two groups of GroupNorm in place of BatchNorm."""
+
+    needs_images = True
+
+    def build(self, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
+        """Build the model, initialized from PyTorch's global generator."""
+        from torchvision.models import resnet18  # which takes seconds
+
+        model = resnet18(num_classes=num_classes, norm_layer=partial(nn.GroupNorm, 2))
+        if input_shape[0] != model.conv1.in_channels:
+            model.conv1 = _convolution(input_shape[0], model.conv1.out_channels, 7, 2)
+        return model
 
 
 def _convolution(inputs: int, outputs: int, kernel: int, stride: int) -> nn.Conv2d:

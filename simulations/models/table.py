@@ -9,7 +9,7 @@ from ..errors import SimulationError, choose
 from ..settings.sources import is_source
 from .custom import build_custom_model
 from .lenet import LeNet
-from .residual import Residual
+from .residual import GroupNormResNet, Residual
 from .sequential import Convolution, Sequential
 from .transformer import Transformer
 
@@ -42,6 +42,7 @@ MODELS: dict[str, Architecture] = {
     ),
     "resnet20": Residual(widths=(16, 32, 64), blocks=3, projections=False),
     "resnet18": Residual(widths=(64, 128, 256, 512), blocks=2, projections=True),
+    "resnet18-gn": GroupNormResNet(),
     "resnet18-narrow": Residual(widths=(16, 32, 64, 128), blocks=2, projections=True),
     "transformer": Transformer(width=64),
     "transformer-wide": Transformer(width=128),

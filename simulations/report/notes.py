@@ -4,10 +4,15 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE
+from fl_lowrank.strategies.reporting.formatting import format_size
+
 from ..server.strategy import STRATEGIES
 from ..storage.results import (
     DURATION_SETTINGS,
+    EVICTED,
     LOST_STATE,
+    REFERENCE_BYTES,
     changed_settings,
     stored_settings,
 )
@@ -28,6 +33,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
             yield f"{summary.name}: only {done} of {asked} rounds were completed."
         yield from _lost_updates(summary)
         yield from _lost_states(summary)
+        yield from _describe_references(summary)
     yield from _compare_with_largest_class(summaries)
     yield from _differences(
         "number of rounds", {s.name: str(s.num_rounds) for s in summaries}
@@ -98,6 +104,22 @@ def _lost_states(summary: Summary) -> Iterator[str]:
                 f"resume in round {entry['round'] + 1}, so the accuracy and the bytes "
                 "differ from those of an uninterrupted run."
             )
+
+
+def _describe_references(summary: Summary) -> Iterator[str]:
+    """Say if the server lacked room for references, or had more than by default."""
+    entries = [entry for rounds in summary.runs for entry in rounds]
+    if count := sum(entry.get(EVICTED, 0) for entry in entries):
+        yield (
+            f"{summary.name}: the server had no room for {count} of the clients' "
+            "references, so it sent more whole models. Free some disk space, or raise "
+            f"{MAX_BYTES_VARIABLE}."
+        )
+    if size := max((entry.get(REFERENCE_BYTES, 0) for entry in entries), default=0):
+        yield (
+            f"{summary.name}: the references took up to {format_size(size)}. For "
+            f"these savings, a deployment needs {MAX_BYTES_VARIABLE}={size} or more."
+        )
 
 
 def _lost_updates(summary: Summary) -> Iterator[str]:

@@ -36,7 +36,7 @@ _GROUPS = {
     "partition": "partition alpha size-skew classes-per-client held-out",
     "rounds": "num-rounds fraction-train fraction-evaluate evaluate-every seed",
     "local training": "local-epochs local-steps batch-size optimizer lr lr-end-factor "
-    "momentum weight-decay augment precision device",
+    "lr-decay momentum weight-decay max-grad-norm augment precision device",
     "strategy": "strategy server-lr proximal-mu concurrency buffer-size decentralised",
     "compression": "preset uplink downlink feedback memory initial-model moments",
     "byte limits": "upload-limit download-limit limited-fraction",

@@ -71,7 +71,8 @@ def _run_once(
         "client-resources-num-gpus": gpu_share(placement.gpus_per_process),
     }
     if not link.ray_address:  # Ray would count all cores and GPUs of the machine
-        federation["init-args-num-cpus"] = count_cores()
+        # Flower starts an actor for each core that it is offered.
+        federation["init-args-num-cpus"] = min(count_cores(), run.num_clients)
         federation["init-args-num-gpus"] = placement.num_gpus
     process = link.start_flwr(
         "run",

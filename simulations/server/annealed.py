@@ -1,6 +1,7 @@
 """Send the scheduled learning rate, and record what the clients reply."""
 
 import logging
+import time
 from collections.abc import Callable, Iterable
 from typing import Any, cast
 
@@ -8,13 +9,15 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
+from fl_lowrank.downlink.store import DEFAULT_MAX_BYTES
 from fl_lowrank.strategies import Compressed, FedBuff
+from fl_lowrank.strategies.messaging.compressed_downlink import CompressedDownlink
 
 from ..config import Settings
 from ..messages.device_reports import read_devices
 from ..messages.task_messages import warn_of_other_data
 from ..settings.sources import is_source
-from ..storage.results import Round
+from ..storage.results import EVICTED, REFERENCE_BYTES, Round
 from .array_sizes import array_sizes
 from .ignored_settings import explain_ignored_key, list_config_keys
 from .metrics import read_strategy_metrics
@@ -64,6 +67,8 @@ class Annealed(Compressed):
         The devices on which clients have trained; the reader may empty it.
     num_lost : int
         The requested updates that were missing or rejected; the reader may reset it.
+    waiting_seconds : float
+        The time for which the last round has waited for its clients to train.
     """
 
     def __init__(self, inner: Strategy, settings: Settings, **options: Any) -> None:
@@ -71,9 +76,12 @@ class Annealed(Compressed):
         self.array_bytes: dict[str, int] = {}
         self.devices: set[str] = set()
         self.num_lost = 0
+        self.waiting_seconds = 0.0
+        self._sent_at = 0.0
         self._settings = settings
         self._model = ArrayRecord()
         self._has_warned = False
+        self._num_evicted = 0
         self._sent_keys: set[str] = set()
         if isinstance(inner, AnnealedBuffer):  # whose loop bypasses this wrapper
             inner.record_replies = self._record_buffered
@@ -83,6 +91,20 @@ class Annealed(Compressed):
         assert self._current_run is not None
         returned = read_strategy_metrics(self._current_run.progress, server_round)
         return {**self.ledger.round(server_round), **returned}
+
+    def describe_references(self) -> Round:
+        """Return the evictions since the last call, and a size that needs a setting."""
+        assert self._current_run is not None
+        downlink = self._current_run.state.downlink
+        if not isinstance(downlink, CompressedDownlink):
+            return {}
+        store, found = downlink.server.store, {}
+        if count := store.num_evicted - self._num_evicted:
+            found[EVICTED], self._num_evicted = count, store.num_evicted
+        if store.peak_bytes > DEFAULT_MAX_BYTES:
+            # The store asks for room for a whole model, although arrays may be shared.
+            found[REFERENCE_BYTES] = store.peak_bytes + self._model.count_bytes()
+        return found
 
     def _read_reports(self, replies: list[Message]) -> None:
         """Record the clients' devices, and warn once if a client has other data."""
@@ -126,6 +148,7 @@ class Annealed(Compressed):
         messages = list(super().configure_train(server_round, arrays, config, grid))
         self.num_lost += len(messages)  # until usable updates arrive
         self._warn_of_ignored_keys(messages)
+        self._sent_at = time.perf_counter()
         return messages
 
     def configure_evaluate(
@@ -141,6 +164,7 @@ class Annealed(Compressed):
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Record the devices and array sizes of the replies, then aggregate them."""
         replies = list(replies)
+        self.waiting_seconds = time.perf_counter() - self._sent_at
         self._read_reports(replies)
         exact = () if self.uplink is None else self.uplink.exact
         self.array_bytes = array_sizes(self._model, exact, replies)

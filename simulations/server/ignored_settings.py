@@ -76,12 +76,9 @@ def _find_ignored_compression(settings: Settings) -> dict[str, str]:
     if not feedback.named(settings.feedback).has_share:
         condition = "unless the feedback keeps a state on the server, as ef21 does"
         ignored |= dict.fromkeys(_SERVER_STATE_SETTINGS, condition)
-    sends_whole_models = settings.downlink == "identity()" or (
-        settings.downlink == AUTO and settings.uplink == "identity()"
-    )
-    if sends_whole_models:
+    if settings.sends_whole_models:
         ignored["initial-model"] = "unless the downlink is compressed"
-    if sends_whole_models and AUTO not in settings.uplink:
+    if settings.sends_whole_models and AUTO not in settings.uplink:
         ignored["preset"] = "unless the uplink is auto, or the downlink is compressed"
     return ignored
 

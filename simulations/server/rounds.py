@@ -20,7 +20,7 @@ from ..local.training import Scores, compute_scores, evaluate, select_server_dev
 from ..messages.device_reports import log_devices
 from ..models.state import load_state
 from ..storage.client_state import count_lost_states
-from ..storage.results import LIMITED, LOST_STATE, Round, RunFolder
+from ..storage.results import LIMITED, LOST_STATE, NUM_SERVED, Round, RunFolder
 from .annealed import Annealed
 
 
@@ -120,7 +120,10 @@ class RoundRecorder:
         if server_round > 0:
             entry["array_bytes"] = self._strategy.array_bytes
             entry["devices"] = sorted(self._strategy.devices)
+            entry[NUM_SERVED] = len(self._strategy.ledger.clients)
             entry["num_lost"] = self._strategy.num_lost
+            entry["waiting_seconds"] = self._strategy.waiting_seconds
+            entry |= self._strategy.describe_references()
             if self._strategy.devices and not self._has_logged_devices:
                 self._has_logged_devices = True
                 log_devices(self._strategy.devices, expects_gpu=self._expects_gpu)

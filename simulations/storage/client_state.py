@@ -27,12 +27,17 @@ def find_state_folder() -> Path | None:
     return parse_path(os.environ.get(STATE_FOLDER_VARIABLE))
 
 
+def estimate_state_bytes(num_clients: int, model_bytes: int) -> int:
+    """Return the most disk space that the clients' state takes."""
+    return _MODELS_PER_CLIENT * num_clients * model_bytes
+
+
 @contextmanager
 def keep_client_state(
     folder: Path, num_clients: int, model_bytes: int, announce: Callable[[str], None]
 ) -> Iterator[None]:
     """Let the block's clients use a folder, and delete a large one if all goes well."""
-    estimate = _MODELS_PER_CLIENT * num_clients * model_bytes
+    estimate = estimate_state_bytes(num_clients, model_bytes)
     text = f"Clients keep their state in {folder}: up to about {format_size(estimate)}"
     if estimate > MAX_KEPT_BYTES:
         text += f". Over {format_size(MAX_KEPT_BYTES)}, it is deleted when the run ends"

@@ -70,8 +70,17 @@ FORM = "samples"
 TASK = "task"
 #: The key in rounds.jsonl of the clients that had no state at a resume after the round.
 LOST_STATE = "num_lost_states"
+#: The key of the references that the server had no room for in the round, if any.
+EVICTED = "num_evicted"
+#: The key of the room that references have needed so far, if it is above the default.
+REFERENCE_BYTES = "reference_bytes"
 #: The key in rounds.jsonl of the accuracy on classes that only limited clients hold.
 LIMITED = "limited_accuracy"
+#: The key in config.json of the frozen parameters: their names, and their bytes beside
+#: those of the model. It is missing if there are none, and before release 0.25.
+FROZEN = "frozen"
+#: The key in rounds.jsonl of the number of clients that have received a model so far.
+NUM_SERVED = "num_served"
 DISCARDED_WARNING = (
     "this run began before release 0.17, when the partition 'pathological' left "
     "samples unused. The remaining rounds train on other samples than the earlier "
@@ -116,6 +125,7 @@ class RunFolder:
         data_hash: str | None = None,
         form: str | None = None,
         task: Mapping[str, Any] | None = None,
+        frozen: Mapping[str, Any] | None = None,
     ) -> None:
         """Write config.json and partition.json before the first round.
 
@@ -143,6 +153,8 @@ class RunFolder:
             config[FORM] = form
         if task is not None:
             config[TASK] = task
+        if frozen is not None and self._counts_frozen(first_round):
+            config[FROZEN] = frozen
         if arrays is not None:
             config["arrays"] = {name: list(shape) for name, shape in arrays.items()}
         since = first_round or 1
@@ -155,6 +167,11 @@ class RunFolder:
         self.write("config.json", config)
         self.write("partition.json", partition)
         self.clear_error()
+
+    def _counts_frozen(self, first_round: float | None) -> bool:
+        """Return False for a resumed run whose earlier rounds lack `NUM_SERVED`."""
+        before = self.read_config() if first_round is not None else None
+        return before is None or FROZEN in before
 
     def _add_part(self, key: str, since: float, **content: Any) -> list[dict[str, Any]]:
         """Return an entry's parts before a round, and a new part with `content`."""
@@ -202,6 +219,7 @@ class RunFolder:
         before["num_clients"] = known.get("num_clients")
         before.pop("arrays", None)  # resuming cannot change the model's shapes
         before.pop(TASK, None)
+        before.pop(FROZEN, None)
         before.pop(_FILE_HASHES, None)
         before.pop(_COMPRESSORS, None)
         earlier, since = before.pop("earlier", []), before.setdefault("since", 0)

@@ -21,6 +21,7 @@ def _count(name: str, shape: tuple[int, ...], num_classes: int = 10) -> int:
         ("mlp", (1, 28, 28), 101_770),
         ("resnet20", (3, 32, 32), 269_722),
         ("resnet18", (3, 32, 32), 11_173_962),
+        ("resnet18-gn", (3, 32, 32), 11_181_642),
         ("resnet18-narrow", (3, 32, 32), 701_466),
     ],
 )

@@ -92,6 +92,8 @@ EFFECTS = {
         ("lr_end_factor", (1.0, 0.1), "loss", TWO_ROUNDS),
         ("lr_end_factor", (1.0, 0.1), "loss", FEDBUFF | {"num_rounds": 4}),
         ("lr", (0.1, 0.05), "loss", TWO_ROUNDS),
+        ("lr_decay", (1.0, 0.5), "loss", TWO_ROUNDS),
+        ("max_grad_norm", (0.0, 0.1), "loss", {}),
         # Server
         ("seed", (0, 1), "loss", {"lr": 1e-12}),  # only the initial model matters
         ("num_rounds", (2, 1), "round", {}),

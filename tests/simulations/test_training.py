@@ -1,14 +1,20 @@
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
 from torch.nn import functional
+from torch.nn.utils import parameters_to_vector
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
+from simulations import client_app
 from simulations.config import Settings
 from simulations.data import load_dataset
 from simulations.local.training import SGD, evaluate, loss_gradient, train_locally
 from simulations.models import build_model
 from simulations.runner.in_process import train_over_loopback
+from tests.support.simulated_gpu import GPU, SimulatedGpu
 
 
 def test_steps_equal_those_of_torch() -> None:
@@ -138,3 +144,77 @@ def test_evaluation_in_batches_equals_evaluation_at_once() -> None:
         logits = model(x)
     assert abs(loss - float(functional.cross_entropy(logits, y))) < 1e-5
     assert accuracy == int((logits.argmax(dim=1) == y).sum()) / 5000
+
+
+class CountWaits(TorchDispatchMode):
+    """Counts the copies between the CPU and the simulated GPU, each of which waits."""
+
+    count = 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        name = func.overloadpacket.__name__
+        if name in ("_to_copy", "copy_", "index"):
+            tensors = [x for x in tree_leaves((args, result)) if torch.is_tensor(x)]
+            self.count += len({x.device for x in tensors}) > 1
+        self.count += name in ("_local_scalar_dense", "nonzero", "equal")
+        return result
+
+
+@pytest.mark.parametrize(("upload_bytes", "uploads"), [(2**24, 1), (4 * 16 * 256, 3)])
+def test_no_step_waits_for_a_gpu(upload_bytes, uploads, monkeypatch) -> None:
+    monkeypatch.setattr(
+        "fl_lowrank.simulations.local.training._UPLOAD_BYTES", upload_bytes
+    )
+    # Autocast does not know the simulated device.
+    monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())
+    data = load_dataset("digits", 40)
+    options = {"batch_size": 16, "seed": 0, "steps": 12, "augment": "crop-flip"}
+    options |= {"proximal_mu": 0.1, "max_grad_norm": 0.5}
+
+    def train(model):
+        optimizer = SGD(model, lr=0.1, momentum=0.9, weight_decay=0.01)
+        return train_locally(model, optimizer, data.train_x, data.train_y, **options)
+
+    model = build_model("mlp", data.sample_shape, 10, seed=0)
+    expected = train(copy.deepcopy(model))
+    with SimulatedGpu():
+        model.to(GPU)
+        with CountWaits() as waits:
+            assert train(model) == pytest.approx(expected)  # the same batches and draws
+    # Samples, labels and draws go up together, and the mean loss comes down.
+    assert waits.count == 3 * uploads + 1
+
+
+def test_gradients_are_clipped() -> None:
+    data = load_dataset("digits", 16)
+    model = build_model("mlp", data.sample_shape, 10, seed=0)
+    before = parameters_to_vector(model.parameters())
+    samples = data.train_x, data.train_y
+    train_locally(
+        model, SGD(model, 2.0), *samples, batch_size=16, seed=0, max_grad_norm=0.01
+    )
+    step = parameters_to_vector(model.parameters()) - before
+    assert step.norm().item() == pytest.approx(2.0 * 0.01, rel=1e-3)
+
+
+def test_the_learning_rate_decays_after_each_round() -> None:
+    settings = Settings(lr=0.1, lr_decay=0.5)
+    assert [settings.lr_in(number) for number in (1, 2, 4)] == [0.1, 0.05, 0.0125]
+
+
+@pytest.mark.parametrize(
+    ("model", "count"), [("logistic", 1), ("tests.support.small_task:Classifier", 4)]
+)
+def test_only_a_users_model_is_built_for_each_message(
+    model, count, monkeypatch
+) -> None:
+    trained = []
+    monkeypatch.setattr(
+        client_app, "train_locally", lambda m, *_, **__: trained.append(m) or 1.0
+    )
+    dataset = "tests.support.small_task:load_images"
+    train_over_loopback(
+        2, Settings(dataset=dataset, model=model, num_rounds=2, uplink="none")
+    )
+    assert len(set(trained)) == count

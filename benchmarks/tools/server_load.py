@@ -1,4 +1,4 @@
-"""The server's CPU time and storage, for a given model and number of clients.
+"""The server's time and storage, for a given model and number of clients.
 
 Earlier commits run this file too. Except for `pair_sampling`, it therefore imports only
 what release 0.15 has.
@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from benchmarks.federation import Federation, Task, build_mlp
-from benchmarks.scale import TimedApp
 from benchmarks.tasks.sampling import pair_sampling
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
@@ -64,7 +64,15 @@ def measure_load(
     )
     federation = Federation(task, seed)
     model = federation.model
-    app = TimedApp(mods=[CompressionMod()] if compressed else [])
+    client_seconds = list[float]()
+
+    def time_client(message: Message, context: Context, call_next: Any) -> Message:
+        begin = time.perf_counter()
+        reply = call_next(message, context)
+        client_seconds.append(time.perf_counter() - begin)
+        return reply
+
+    app = ClientApp(mods=[time_client, *([CompressionMod()] if compressed else [])])
 
     @app.train()
     def train(message: Message, context: Context) -> Message:
@@ -85,16 +93,16 @@ def measure_load(
     def end_round(round_: int, arrays: ArrayRecord) -> None:
         nonlocal begin
         if 3 * round_ > 2 * fleet.num_rounds:
-            on_server = time.process_time() - begin - app.seconds
-            seconds.append((on_server, app.seconds / fleet.cohort))
+            on_server = time.perf_counter() - begin - sum(client_seconds)
+            seconds.append((on_server, sum(client_seconds) / fleet.cohort))
         if compressed:
             store = strategy._current_run.state.downlink.server.store
             stored_bytes.append(store.ram_bytes + store.disk_bytes)
         if federation.is_scored(round_):
             model.load_state_dict(arrays.to_torch_state_dict())
             scores.append(federation.score(model))
-        app.seconds = 0.0
-        begin = time.process_time()
+        client_seconds.clear()
+        begin = time.perf_counter()
 
     grid = LoopbackGrid(app, fleet.num_clients, raise_errors=True)
     initial = ArrayRecord(model.state_dict())
@@ -106,11 +114,14 @@ def measure_load(
 
 
 def measure_load_in(
-    checkout: Path, fleet: SampledFleet, seed: int, **options: bool
+    checkout: Path, fleet: SampledFleet, seed: int, threads: int, **options: bool
 ) -> Load:
-    """Call `measure_load` with the library of a checkout, on one thread."""
+    """Call `measure_load` with the library of a checkout, on so many threads."""
     command = [sys.executable, "-P", __file__, json.dumps([fleet, seed, options])]
-    variables = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
+    variables = os.environ | {
+        "PYTHONPATH": str(checkout),
+        "OMP_NUM_THREADS": str(threads),
+    }
     output = subprocess.check_output(command, env=variables)
     return Load(*json.loads(output.splitlines()[-1]))
 

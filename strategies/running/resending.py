@@ -50,7 +50,7 @@ class ResendingGrid(ForwardingGrid):
         if not again:
             return replies
         pushed = [*filter(None, super().push_messages([m for m, _ in again]))]
-        # Flower rejects a message to a node that has left, so its refusal stands.
+        # If Flower rejects the second message, the refusal stands.
         replies += [reply for m, reply in again if m.metadata.message_id not in pushed]
         if pushed:
             replies += self._restore_ids(super()._pull(pushed))

@@ -2,7 +2,7 @@
 
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from threading import RLock, current_thread
 from typing import Any, cast
@@ -79,8 +79,8 @@ class LoopbackGrid(Network, Grid):
     offline
         Node IDs that are neither listed nor reachable while they are in this set.
     gone
-        Node IDs that have unregistered. Like Flower, the grid rejects requests to these
-        nodes, and returns empty IDs for them.
+        Node IDs that have unregistered. They are treated like those in ``offline``:
+        as in Flower, a request to such a node gets an ID, but no reply.
     exchange
         The number of the last exchange; 0 before the first.
     messages, events
@@ -194,12 +194,6 @@ class LoopbackGrid(Network, Grid):
     @synchronized
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         """Start an exchange: send requests, and handle those that arrive."""
-        if isinstance(messages, Iterator):
-            raise TypeError(
-                "LoopbackGrid: expected a list of messages, found "
-                f"{type(messages).__name__}; pass a list, because Flower's grid for "
-                "deployments iterates twice and would send nothing"
-            )
         batch = list(messages)
         return self.dispatch(batch) if batch else []
 
@@ -229,6 +223,7 @@ class LoopbackGrid(Network, Grid):
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Send messages and return their replies; an empty list starts no exchange."""
+        messages = list(messages)
         if not (message_ids := self.push_messages(messages)):
             return []
         # Flower filters replies by request, so a training reply never appears among

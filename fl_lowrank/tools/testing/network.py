@@ -112,7 +112,7 @@ class Network(TrafficLog):
         return replies
 
     def _send(self, message: Message, attempts: Counter[int]) -> str:
-        """Send one request; return its ID, which is empty if the node has left."""
+        """Send one request; as in Flower, it gets an ID even if its node has left."""
         metadata = message.metadata
         node = self._index.get(metadata.dst_node_id)
         if node is None or metadata.ttl <= 0 or metadata.reply_to_message_id:
@@ -125,14 +125,12 @@ class Network(TrafficLog):
         set_metadata(message, run_id=run_id, src_node_id=SUPERLINK_NODE_ID)
         message_id = self._new_message_id()
         set_metadata(message, message_id=message_id)
-        if metadata.dst_node_id in self.gone:
-            return ""
         data = self._record("down", metadata.dst_node_id, message)
         packet = Packet(copy.copy(metadata), node, data)
         self._unanswered[message_id] = packet.request
         fault = self.faults.at(self.exchange, node, attempts[node])
         attempts[node] += 1
-        if fault.offline or metadata.dst_node_id in self.offline:
+        if fault.offline or metadata.dst_node_id in self.offline | self.gone:
             self._log_event(packet, EventKind.UNREACHABLE)
         else:
             note = partial(self._log_event, packet)

@@ -80,9 +80,20 @@ class Leaving(LoopbackGrid):
         return super().push_messages(messages)
 
 
+class Rejecting(Leaving):
+    """The messages to these nodes are rejected, as those that have expired are."""
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        pairs = zip(super().push_messages(messages), messages, strict=True)
+        return ["" if m.metadata.dst_node_id in self.gone else i for i, m in pairs]
+
+
+@pytest.mark.parametrize("kind", [Leaving, Rejecting])
 @pytest.mark.parametrize("run", [compressed, consensus])
-def test_a_node_that_has_left_is_not_taken_for_a_late_reply(run: Any) -> None:
-    grid = Leaving(quadratic_app(), NUM_NODES)
+def test_a_node_that_has_left_is_not_taken_for_a_late_reply(
+    run: Any, kind: type[LoopbackGrid]
+) -> None:
+    grid = kind(quadratic_app(), NUM_NODES)
     with logged() as lines:
         run(grid)
     assert grid.exchange > 2

@@ -89,7 +89,7 @@ def test_reply_sent_before_disconnecting_is_received(
 def test_a_request_to_a_disconnected_node_gets_an_error_reply(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Flower accepts a request to an offline node, but not to one that is gone."""
+    """Flower accepts a request to such a node, and reports nothing."""
     grid = deployed(monkeypatch)
     requests = grid.requests()
     grid.network.offline.add(grid.network.node_ids[0])

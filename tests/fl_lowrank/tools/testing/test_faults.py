@@ -219,12 +219,12 @@ def test_offline_node_sends_no_reply(cause: str) -> None:
     assert summarize(exchange(grid)) == [("2", 0, 1), ("2", 1, 2)]
 
 
-def test_requests_to_nodes_that_have_left_are_rejected() -> None:
+def test_requests_to_nodes_that_have_left_get_an_id_but_no_reply() -> None:
     grid = LoopbackGrid(counting_app(), 4)
     grid.gone = set(grid.node_ids[:2])
     assert set(grid.get_node_ids()) == set(grid.node_ids[2:])
     ids = grid.push_messages([Message(RecordDict(), n, "train") for n in grid.node_ids])
-    assert list(map(bool, ids)) == [False, False, True, True]
+    assert list(map(bool, ids)) == [True] * 4
     assert [reply.has_error() for reply in grid.pull_messages(ids)] == [False, False]
     assert calls_saved(grid) == [0, 0, 1, 1]
 

@@ -388,10 +388,14 @@ def test_hooks_observe_messages_and_the_app_can_be_replaced() -> None:
     assert [reply.has_error() for reply in replies] == [True, True]
 
 
+def test_messages_may_come_from_a_generator() -> None:
+    grid = LoopbackGrid(echo_app(), 2)
+    replies = grid.send_and_receive(message for message in requests(grid))
+    assert [reply.has_error() for reply in replies] == [False, False]
+
+
 def test_misuse_is_rejected() -> None:
     grid = LoopbackGrid(echo_app(), 2)
-    with pytest.raises(TypeError, match="expected a list of messages"):
-        grid.send_and_receive(message for message in requests(grid))
     with pytest.raises(ValueError, match="to one of its nodes"):
         grid.send_and_receive([Message(RecordDict(), 1234, "train")])
     with pytest.raises(RuntimeError, match="another grid"):

@@ -6,6 +6,7 @@ from ..nodes.chunking import with_small_chunks
 from ..nodes.coalescing import with_coalescing
 from ..nodes.message_ids import with_message_ids
 from ..nodes.nonblocking_grid import with_nonblocking_pull
+from ..nodes.own_replies import OwnRepliesGrid
 from ..nodes.registry import ClientRegistry
 from ..nodes.withholding import WithholdingGrid
 from .keeping import KeepingGrid
@@ -23,17 +24,18 @@ def wrap_grid(
     1. `WithholdingGrid`, which answers the messages that must not be sent.
     2. `ResendingGrid`, which sends a refused request again.
     3. `KeepingGrid`, which lets the SuperLink keep models for late clients.
-    4. `CoalescingGrid`, which saves HTTP requests in a deployment.
-    5. `ChunkingGrid`, which keeps each of those requests small.
-    6. `MessageIdGrid`, if the Grid is not Flower's, and may assign no message IDs.
-    7. `NonBlockingGrid`, if the Grid's ``pull_messages`` waits for slow uploads.
+    4. `OwnRepliesGrid`, which keeps the replies to registrations from the app.
+    5. `CoalescingGrid`, which saves HTTP requests in a deployment.
+    6. `ChunkingGrid`, which keeps each of those requests small.
+    7. `MessageIdGrid`, if the Grid is not Flower's, and may assign no message IDs.
+    8. `NonBlockingGrid`, if the Grid's ``pull_messages`` waits for slow uploads.
 
     Parameters
     ----------
     grid : Grid
         The Grid that the ServerApp receives.
     clients : Run or ClientRegistry, optional
-        What the server knows about the clients. The first three wrappers need a run,
+        What the server knows about the clients. The first four wrappers need a run,
         and coalescing needs at least a registry.
     waits_for_uploads : bool
         Whether a pull waits for all uploads that have begun, as Flower's own does.
@@ -45,5 +47,5 @@ def wrap_grid(
         return grid
     if isinstance(clients, ClientRegistry):
         return with_coalescing(grid, clients)
-    grid = with_coalescing(grid, clients.state.registry)
+    grid = OwnRepliesGrid(with_coalescing(grid, clients.state.registry))
     return WithholdingGrid(ResendingGrid(KeepingGrid(grid, clients), clients))

@@ -22,6 +22,7 @@ from flwr.serverapp.strategy import FedAvg, Result
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.conversions import widen_half
 from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.node_wait import list_enough_nodes
 from fl_lowrank.model.exact_arrays import is_statistic
 from fl_lowrank.parsing import values
 
@@ -29,7 +30,7 @@ from .aggregation.patience import Patience
 from .checkpoint.progress import TrainingProgress
 from .nodes.exclusions import Exclusions
 from .reporting.round_metrics import rebuild_metrics
-from .running.asynchronous import has_enough_nodes, run_versions
+from .running.asynchronous import run_versions
 from .running.loop import EvaluateFn, RunArguments, ShouldStop
 
 #: The run ends after this many consecutive failures per concurrent client.
@@ -160,11 +161,11 @@ class FedBuff(FedAvg):
         """Sample idle clients until ``concurrency`` clients are training."""
         if self.version.arrays is not arrays or self.version.number != server_round:
             self.version = Version(server_round, arrays)
-        nodes = list(grid.get_node_ids())
+        nodes, is_enough = list_enough_nodes(grid, self.min_available_nodes)
         busy = {job.message.metadata.dst_node_id for job in self.under_way}
         idle = [node for node in nodes if node not in busy | self.evaluating]
         count = min(self.concurrency - len(self.under_way), len(idle))
-        if not has_enough_nodes(grid, nodes, self.min_available_nodes):
+        if not is_enough:
             if not self.under_way and len(nodes) not in self._too_few:
                 self._too_few.add(len(nodes))
                 log(INFO, _WAITING, len(nodes), self.min_available_nodes)
@@ -278,7 +279,8 @@ class FedBuff(FedAvg):
     ) -> Iterable[Message]:
         """Sample clients to evaluate a version, unless too few are connected."""
         needed = max(self.min_available_nodes, self.min_evaluate_nodes)
-        if not has_enough_nodes(grid, list(grid.get_node_ids()), needed):
+        _, is_enough = list_enough_nodes(grid, needed)
+        if not is_enough:
             return []  # FedAvg would block here
         config = ConfigRecord(dict(config))
         return super().configure_evaluate(server_round, arrays, config, grid)

@@ -9,7 +9,9 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from importlib import import_module
+from operator import attrgetter
 from types import SimpleNamespace
 
 import numpy as np
@@ -19,17 +21,21 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import MissingPackageError
-from fl_lowrank.flower import internals, lazy_record
-from fl_lowrank.flower.compatibility import LAST_TESTED
+from fl_lowrank.flower import internals, lazy_record, private_names
+from fl_lowrank.flower.compatibility import LAST_TESTED, PrivateFunction
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, PRIVATE_NAMES
-from fl_lowrank.strategies import Compressed
+from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies.incoming import matching
 from fl_lowrank.strategies.nodes.grid_traits import needs_liveness_polling
 from fl_lowrank.strategies.nodes.nonblocking_grid import with_nonblocking_pull
 from fl_lowrank.strategies.nodes.server_errors import retry_on_server_errors
-from fl_lowrank.tools.testing import LoopbackGrid
+from fl_lowrank.tools.testing import LoopbackGrid, loop_clock
 from fl_lowrank.tools.testing.transport import set_metadata
-from tests.support.missing_names import expect_one_warning, renamed_in_source
+from tests.support.missing_names import (
+    expect_one_warning,
+    renamed_in_source,
+    renaming_local,
+)
 from tests.support.small_runs import logged, quadratic_app, train
 from tests.support.sources import ROOT, list_nodes
 
@@ -226,8 +232,74 @@ def test_without_the_app_programs(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not lines
     internals._check_app_programs.cache_clear()
     monkeypatch.setattr(internals, "_APP_PROGRAMS", ("flwr-former-name",))
-    with expect_one_warning("flwr-former-name"):
+    with expect_one_warning("flwr-serverapp"):
         assert not internals.is_deployed()
+
+
+FUNCTIONS = [x for x in vars(private_names).values() if isinstance(x, PrivateFunction)]
+
+
+@pytest.mark.parametrize("entry", FUNCTIONS, ids=lambda entry: entry.name)
+def test_each_renamed_local_or_function_gives_one_warning(
+    entry: PrivateFunction, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with logged() as lines:
+        replace(entry).check()  # a copy has not been checked yet
+    assert not lines
+    function = attrgetter(entry.name)(import_module(entry.module))
+    for name, effect in entry.effects.items():
+        with renaming_local(function, name), expect_one_warning(f"local {name} of"):
+            with logged() as lines:
+                replace(entry).check()
+                replace(entry).check()
+            assert effect in lines[0]
+    monkeypatch.delattr(f"{entry.module}.{entry.name.partition('.')[0]}")
+    with expect_one_warning(entry.name):
+        replace(entry).check()
+
+
+@pytest.mark.parametrize("name", private_names.SEND_AND_RECEIVE.effects)
+def test_a_run_warns_of_a_renamed_local_of_the_polling_loop(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run() -> object:
+        grid = CompressedGrid(LoopbackGrid(quadratic_app(), 2), seed=0)
+        return train(FedAvg(), grid=grid, num_rounds=2).arrays
+
+    loop = import_module(private_names.LOOP_MODULE).send_and_receive
+    monkeypatch.setattr(  # Flower passes keywords
+        "flwr.serverapp.strategy.strategy.send_and_receive",
+        lambda grid, messages, timeout: loop(grid, messages, timeout),
+    )
+    with renaming_local(loop, name), expect_one_warning(f"local {name} of"):
+        arrays = run()
+    assert arrays == run()
+
+
+@pytest.mark.parametrize("name", ["monotonic", "sleep"])
+def test_without_the_clock_of_the_loop(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(f"{private_names.LOOP_MODULE}.{name}")
+    with expect_one_warning(name):
+        loop_clock._replace_clock()
+
+
+def test_without_the_nodes_of_a_simulation() -> None:
+    with expect_one_warning("InMemoryGrid.state.nodes"):
+        assert internals.simulated_node_ids(type("InMemoryGrid", (), {})()) == []
+
+
+def test_only_listed_names_are_reported_or_read_from_the_stack() -> None:
+    users = {"warn_missing(": set(), "f_locals": set()}
+    for folder in ("fl_lowrank", "clients", "strategies", "compare", "simulations"):
+        for path in (ROOT / folder).rglob("*.py"):
+            for word in filter(path.read_text("utf-8").__contains__, users):
+                users[word].add(path.stem)
+    assert users == {
+        "warn_missing(": {"compatibility", "private_names"},
+        "f_locals": {"internals", "node_wait", "polling_loop"},
+    }
 
 
 def test_without_activation_times() -> None:
@@ -239,7 +311,7 @@ def test_without_activation_times() -> None:
 def test_without_the_dictionary_of_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lazy_record, "_DICTIONARY", "_former")
     array = Array(np.ones(2))
-    with expect_one_warning("ArrayRecord._former"):
+    with expect_one_warning("ArrayRecord._data"):
         assert dict(lazy_record.create_lazy_record({"w": lambda: array})) == {
             "w": array
         }

@@ -18,10 +18,9 @@ from flwr.app import Error, Message, Metadata
 from flwr.serverapp import Grid
 
 from .chunks import CHUNK_VARIABLE, MIN_CHUNK_BYTES
-from .compatibility import warn_missing
 from .internals import SUPERLINK_NODE_ID, SYSTEM_MESSAGE_TYPE, ErrorCode, make_message
+from .private_names import Private
 
-_BLOCKS = "A slow upload delays the replies of other clients, as it does in Flower"
 _ABORTED = (
     "The node did not complete the upload of its reply. If the node is still running, "
     "its link is probably too slow for Flower's chunks; start its SuperNode with the "
@@ -69,7 +68,7 @@ class _ReplyFinder(_Interceptor):
         try:
             pairs = response.messages_list, response.message_object_trees
         except AttributeError:
-            warn_missing("messages_list and message_object_trees", _BLOCKS)
+            Private.PULLED_LISTS.warn()
             return response
         for message, tree in zip(*pairs, strict=True):
             listing = type(response)()
@@ -110,8 +109,7 @@ class UploadingReply(_Interceptor):
         if not replies:
             return [self._error_reply()]
         if not self._objects:
-            name = "PullObject with object_found and object_available"
-            warn_missing(name, _BLOCKS)
+            Private.PULL_OBJECT.warn()
         return replies
 
     def _error_reply(self) -> Message:
@@ -172,10 +170,10 @@ def find_replies(
         interceptor. The SuperLink no longer has them.
     """
     if not hasattr(grid, "_runtime_client"):
-        warn_missing("HttpGrid._runtime_client", _BLOCKS)
+        Private.RUNTIME_CLIENT.warn()
         return [], list(grid.pull_messages(*requests))
     finder = _ReplyFinder(grid)
     complete = finder.pull_messages(*requests)
     if not finder.was_called:
-        warn_missing("HttpGrid._client.PullMessages", _BLOCKS)
+        Private.PULL_MESSAGES.warn()
     return finder.replies, complete

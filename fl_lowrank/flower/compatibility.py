@@ -5,10 +5,14 @@ can stand in, the caller logs `warn_missing` and continues. Otherwise the caller
 `missing_error`. Both name the last Flower release that is known to work.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
+from inspect import isfunction, unwrap
 from logging import WARNING
+from operator import attrgetter
+from types import CodeType
 from typing import Any
 
 import flwr
@@ -80,3 +84,52 @@ class PrivateName:
             warn_missing(missing, self.effect)
             return self.fallback
         return found
+
+
+@dataclass(frozen=True, eq=False)
+class PrivateFunction:
+    """A function of Flower whose locals are read from the call stack.
+
+    Attributes
+    ----------
+    module, name : str
+        Location in Flower.
+    effects : mapping
+        What the user loses without each local, as in `PrivateName`.
+    """
+
+    module: str
+    name: str
+    effects: Mapping[str, str]
+
+    def check(self) -> None:
+        """Warn once if Flower lacks the function, or one of the locals."""
+        _check_function(self)
+
+    def list_missing(self, code: CodeType) -> list[str]:
+        """Return the locals that the function's code lacks, and warn once of each."""
+        return _list_missing_locals(self, code)
+
+
+@cache
+def _check_function(function: PrivateFunction) -> None:
+    try:
+        found = attrgetter(function.name)(import_module(function.module))
+    except ImportError, AttributeError:
+        effects = ". ".join(dict.fromkeys(function.effects.values()))
+        warn_missing(f"{function.module}.{function.name}", effects)
+        return
+    found = unwrap(found)
+    # An app or its test may have replaced the function by one of its own.
+    if isfunction(found) and found.__module__.startswith("flwr."):
+        function.list_missing(found.__code__)
+
+
+@cache
+def _list_missing_locals(function: PrivateFunction, code: CodeType) -> list[str]:
+    names = *code.co_varnames, *code.co_cellvars
+    missing = [name for name in function.effects if name not in names]
+    for name in missing:
+        where = f"the local {name} of {function.module}.{function.name}"
+        warn_missing(where, function.effects[name])
+    return missing

@@ -1,10 +1,8 @@
-"""The private names of Flower that fl-lowrank uses, each with a fallback or an error.
+"""Uses the private names of Flower, each with a fallback or an error.
 
-Classes and functions are listed in `PRIVATE_NAMES` and imported on first use, so a
-missing name affects only the modules that need it. To add a name, list it there, in
-``__all__`` and under ``TYPE_CHECKING``. Private attributes are read by the functions
-below, by `arriving` and by `lazy_record`.
-``tests/test_flower_internals.py`` removes each name in turn.
+`private_names` lists them. Classes and functions are imported on first use, so a
+missing name affects only the modules that need it. To add one, list it there, in
+``__all__`` and under ``TYPE_CHECKING``.
 """
 
 import inspect
@@ -21,7 +19,15 @@ from flwr.app import Array, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from ..errors import log
-from .compatibility import PrivateName, missing_error, warn_missing
+from .compatibility import PrivateFunction
+from .private_names import (
+    CLIENT_APP_CALL,
+    HTTP_GRID_MODULE,
+    PRIVATE_NAMES,
+    SERVER_FIT,
+    NoChunk,
+    Private,
+)
 
 if TYPE_CHECKING:
     from flwr.app.message.arraychunk import ArrayChunk
@@ -35,6 +41,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "HTTP_GRID_MODULE",
+    "MAX_TTL",
     "NUMPY",
     "SUPERLINK_NODE_ID",
     "SYSTEM_MESSAGE_TYPE",
@@ -51,6 +58,7 @@ __all__ = [
     "calling_frames",
     "can_set_chunks",
     "copy_with_chunks",
+    "find_call",
     "is_deployed",
     "is_http_grid_method",
     "is_secure_aggregation",
@@ -61,6 +69,7 @@ __all__ = [
     "message_to_proto",
     "owner_of",
     "read_largest_chunk",
+    "read_num_rounds",
     "retry_invoker",
     "running_context",
     "running_mods",
@@ -68,53 +77,8 @@ __all__ = [
 ]
 
 
-class _NeverRaised(Exception):
-    """Replaces an exception class that Flower no longer has."""
-
-
-class _NoChunk:
-    """Replaces the class of chunks if Flower no longer has it."""
-
-
-_NO_TESTING = "fl_lowrank.tools.testing and the loopback engine cannot run"
-_LARGE_CHUNKS = (
-    "Messages keep Flower's chunks of 5 MiB, so with TLS a large message needs a link "
-    "of about 3 Mbit/s"
-)
 #: The attribute in which an Array caches its chunks, as pairs of object ID and chunk.
 _CHUNK_CACHE = "_chunks"
-
-PRIVATE_NAMES = {
-    "ArrayChunk": PrivateName(
-        "flwr.app.message.arraychunk", "ArrayChunk", _LARGE_CHUNKS, fallback=_NoChunk
-    ),
-    "make_message": PrivateName(
-        "flwr.app.message.message",
-        "make_message",
-        "Error replies are built with the constructor of Message instead",
-        fallback=Message,
-    ),
-    "InconsistentMessageReplies": PrivateName(
-        "flwr.serverapp.exception",
-        "InconsistentMessageReplies",
-        "A reply without a model can end the run, as it does without compression",
-        fallback=_NeverRaised,
-    ),
-    "message_from_proto": PrivateName(
-        "flwr.common.serde", "message_from_proto", _NO_TESTING
-    ),
-    "message_to_proto": PrivateName(
-        "flwr.common.serde", "message_to_proto", _NO_TESTING
-    ),
-    "ProtoMessage": PrivateName("flwr.proto.message_pb2", "Message", _NO_TESTING),
-    "NodeInfo": PrivateName("flwr.proto.node_pb2", "NodeInfo", _NO_TESTING),
-    "Run": PrivateName(
-        "flwr.supercore.run", "Run", _NO_TESTING, members=("create_empty",)
-    ),
-    "TaskIdentity": PrivateName(
-        "flwr.supercore.task_identity", "TaskIdentity", _NO_TESTING
-    ),
-}
 
 if not TYPE_CHECKING:
 
@@ -136,6 +100,8 @@ type Mod = Callable[[Message, Context, ClientAppCallable], Message]
 NUMPY = "numpy.ndarray"
 SUPERLINK_NODE_ID = 1
 SYSTEM_MESSAGE_TYPE = "system"
+#: Thirty years, in seconds. Flower rejects a message that expires after the year 9999.
+MAX_TTL = 1e9
 
 
 class ErrorCode:
@@ -148,20 +114,10 @@ class ErrorCode:
     MESSAGE_UNAVAILABLE = 3
     NODE_UNAVAILABLE = 5
     MOD_FAILED_PRECONDITION = 6
-    INVALID_FAB = 7
 
-
-#: Module of ``HttpGrid``, the grid of a deployed ServerApp. It is only named here,
-#: because importing it takes seconds.
-HTTP_GRID_MODULE = "flwr.superlink.grid.http_grid"
 
 #: The programs that a SuperLink and a SuperNode start for an app.
 _APP_PROGRAMS = ("flwr-serverapp", "flwr-clientapp")
-
-_NO_DELIVERY_WAIT = (
-    "An asynchronous run can end while a SuperNode is still receiving a message; "
-    "restart that SuperNode before the next run"
-)
 
 
 def is_secure_aggregation(content: RecordDict) -> bool:
@@ -186,8 +142,7 @@ def set_metadata(message: Message, **fields: object) -> None:
     stored = vars(message.metadata)
     for name, value in fields.items():
         if f"_{name}" not in stored:
-            effect = "Hand-written grids and fl_lowrank.tools.testing cannot run"
-            raise missing_error(f"Metadata._{name}", effect)
+            raise Private.METADATA.create_error()
         stored[f"_{name}"] = value
 
 
@@ -224,7 +179,7 @@ def read_largest_chunk(array: Array) -> int:
 
 def can_set_chunks() -> bool:
     """Return whether Flower sends the chunks of `copy_with_chunks`; if not, warn."""
-    if PRIVATE_NAMES["ArrayChunk"].load() is _NoChunk:
+    if PRIVATE_NAMES["ArrayChunk"].load() is NoChunk:
         return False
     try:
         probe = copy_with_chunks(Array("uint8", (2,), NUMPY, b"ab"), 1)
@@ -232,7 +187,7 @@ def can_set_chunks() -> bool:
             return True
     except AttributeError, KeyError, TypeError, ValueError:
         pass  # the cache or the chunks have another form
-    warn_missing(f"Array.{_CHUNK_CACHE}", _LARGE_CHUNKS)
+    Private.ARRAY_CHUNKS.warn()
     return False
 
 
@@ -244,7 +199,10 @@ def simulated_node_ids(grid: object) -> list[int]:
     if type(grid).__name__ != "InMemoryGrid":
         return []
     nodes = getattr(getattr(grid, "state", None), "nodes", None)
-    return list(nodes) if isinstance(nodes, dict) else []
+    if not isinstance(nodes, dict):
+        Private.SIMULATED_NODES.warn()
+        return []
+    return list(nodes)
 
 
 def is_deployed() -> bool:
@@ -265,13 +223,8 @@ def _check_app_programs() -> None:
     """Warn if Flower has renamed the programs by which a deployment is recognized."""
     packages = (*distributions(name="flwr"), *distributions(name="flwr-nightly"))
     programs = {name for package in packages for name in package.entry_points.names}
-    missing = [name for name in _APP_PROGRAMS if name not in programs]
-    if programs and missing:
-        effect = (
-            "A deployment is treated like a simulation: messages are not coalesced, "
-            "and client state may not survive a restart of its SuperNode"
-        )
-        warn_missing(f"the program {missing[0]}", effect)
+    if programs and not programs.issuperset(_APP_PROGRAMS):
+        Private.APP_PROGRAMS.warn()
 
 
 def is_http_grid_method(grid: object, name: str) -> bool:
@@ -284,11 +237,7 @@ def is_http_grid_method(grid: object, name: str) -> bool:
     if (module, qualname) == (HTTP_GRID_MODULE, f"HttpGrid.{name}"):
         return True
     if str(module).startswith("flwr.") and is_deployed():
-        effect = (
-            "The server waits for replies as Flower does: a slow upload delays other "
-            "replies, and a lost reply delays the run until the timeout"
-        )
-        warn_missing(f"{HTTP_GRID_MODULE}.HttpGrid", effect)
+        Private.HTTP_GRID.warn()
     return False
 
 
@@ -298,8 +247,7 @@ def retry_invoker(grid: object) -> Any:
     if hasattr(type(invoker), "invoke") and hasattr(invoker, "max_tries"):
         return invoker
     if is_http_grid_method(grid, "get_node_ids"):
-        effect = "An internal error of the SuperLink (HTTP 500) ends the run"
-        warn_missing("HttpGrid._retry_invoker with invoke and max_tries", effect)
+        Private.RETRY_INVOKER.warn()
     return None
 
 
@@ -307,8 +255,7 @@ def activation_times(grid: Any) -> dict[int, str]:
     """Return when each connected node was last started, by node ID."""
     nodes = list(grid.get_nodes())
     if not all(hasattr(node, "last_activated_at") for node in nodes):
-        effect = "A SuperNode that restarts under the same ID is not noticed"
-        warn_missing("NodeInfo.last_activated_at", effect)
+        Private.ACTIVATION_TIME.warn()
     return {node.node_id: getattr(node, "last_activated_at", "") for node in nodes}
 
 
@@ -324,7 +271,7 @@ def is_undelivered(grid: Any, message_id: str) -> bool:
         request = PullObjectRequest(node=grid.node, run_id=run_id, object_id=message_id)
         return bool(grid._runtime_client.PullObject(request).object_found)
     except ImportError, AttributeError:
-        warn_missing("HttpGrid._runtime_client.PullObject", _NO_DELIVERY_WAIT)
+        Private.DELIVERY.warn()
         return False
 
 
@@ -347,8 +294,29 @@ def owner_of(frame: FrameType) -> object:
     return frame.f_locals.get("self") if is_method else None
 
 
+def find_call(function: PrivateFunction) -> FrameType | None:
+    """Return the innermost call of a function of Flower; warn of what it lacks."""
+    for frame in calling_frames():
+        is_named = frame.f_code.co_name == function.name
+        if is_named and frame.f_globals.get("__name__") == function.module:
+            function.list_missing(frame.f_code)
+            return frame
+    function.check()
+    return None
+
+
+def read_num_rounds() -> object:
+    """Return that argument of the running ``fit`` of a legacy Server, or None."""
+    for frame in calling_frames():
+        if frame.f_code.co_name == "fit" and "num_rounds" in frame.f_code.co_varnames:
+            return frame.f_locals.get("num_rounds")
+    SERVER_FIT.check()
+    return None
+
+
 def running_context() -> Context | None:
     """Return the Context of the running ClientApp; see `calling_frames`."""
+    CLIENT_APP_CALL.check()
     for frame in calling_frames():
         if isinstance(owner_of(frame), ClientApp):
             context = frame.f_locals.get("context")
@@ -364,9 +332,5 @@ def running_mods() -> Sequence[Mod]:
     apps = map(owner_of, calling_frames())
     app = next((app for app in apps if isinstance(app, ClientApp)), None)
     if app is not None and not hasattr(app, "_mods"):
-        effect = (
-            "The order of the mods is unknown, so messages are not coalesced and take "
-            "more HTTP requests"
-        )
-        warn_missing("ClientApp._mods", effect)
+        Private.MODS.warn()
     return getattr(app, "_mods", ())

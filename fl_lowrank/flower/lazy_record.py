@@ -21,7 +21,7 @@ from typing import Any, cast
 
 from flwr.app import Array, ArrayRecord
 
-from .compatibility import warn_missing
+from .private_names import Private
 
 _DICTIONARY = "_data"
 
@@ -83,8 +83,7 @@ def create_lazy_record(builders: Mapping[str, Callable[[], Array]]) -> ArrayReco
     if vars(record).get(_DICTIONARY) == {}:
         vars(record)[_DICTIONARY] = _LazyArrays(builders)
         return record
-    effect = "Replies are decompressed before they are read, which takes more RAM"
-    warn_missing(f"ArrayRecord.{_DICTIONARY}", effect)
+    Private.RECORD_DICTIONARY.warn()
     return ArrayRecord({name: build() for name, build in builders.items()})
 
 

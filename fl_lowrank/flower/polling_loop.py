@@ -10,11 +10,8 @@ from typing import Any, NamedTuple
 
 from flwr.app import Message
 
-from .internals import calling_frames
-
-#: The module and the name of the function that has the loop.
-LOOP_MODULE = "flwr.serverapp.strategy.strategy_utils"
-_LOOP_NAME = "send_and_receive"
+from .internals import find_call
+from .private_names import SEND_AND_RECEIVE
 
 
 class PollingLoop(NamedTuple):
@@ -23,7 +20,7 @@ class PollingLoop(NamedTuple):
     Attributes
     ----------
     grid : Grid
-        The grid that the strategy has received.
+        The grid that the strategy has received; None if the deadline is unknown.
     messages : sequence of Message
         What the loop pushes; empty once it polls.
     timeout : float, optional
@@ -39,18 +36,22 @@ class PollingLoop(NamedTuple):
 
 
 def find_polling_loop() -> PollingLoop | None:
-    """Return the innermost call of Flower's loop in this thread, if there is one."""
-    for frame in calling_frames():
-        is_loop = frame.f_code.co_name == _LOOP_NAME
-        if is_loop and frame.f_globals.get("__name__") == LOOP_MODULE:
-            values = frame.f_locals
-            return PollingLoop(
-                values.get("grid"),
-                values.get("messages", ()),
-                values.get("timeout"),
-                values.get("deadline", math.inf),
-            )
-    return None
+    """Return the innermost call of Flower's loop in this thread, if it has begun.
+
+    Before that, the call lists its messages, which runs a strategy that yields them.
+    """
+    if (frame := find_call(SEND_AND_RECEIVE)) is None:
+        return None
+    values = frame.f_locals
+    if not isinstance(messages := values.get("messages", []), list):
+        return None
+    has_deadline = "deadline" not in SEND_AND_RECEIVE.list_missing(frame.f_code)
+    return PollingLoop(
+        values.get("grid") if has_deadline else None,
+        messages,
+        values.get("timeout"),
+        values.get("deadline", math.inf),
+    )
 
 
 def find_pushing_loop(messages: Sequence[Message]) -> PollingLoop | None:

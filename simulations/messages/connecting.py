@@ -8,7 +8,7 @@ from logging import INFO, WARNING
 from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
-from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.internals import MAX_TTL, log
 from fl_lowrank.strategies.incoming.matching import is_unanswered, match_by_request_id
 from fl_lowrank.strategies.nodes.simulated import (
     NUM_REPRESENTATIVES,
@@ -111,7 +111,8 @@ def _query_partitions(
 ) -> dict[int, PartitionInfo | None]:
     """Query the nodes' partitions: None for an error, no entry for a silent node."""
     requests = [
-        Message(RecordDict(), node, MessageType.QUERY, ttl=timeout) for node in nodes
+        Message(RecordDict(), node, MessageType.QUERY, ttl=min(timeout, MAX_TTL))
+        for node in nodes
     ]
     replies = send_and_receive(grid, requests, timeout=timeout)
     asked = {m.metadata.message_id: m.metadata.dst_node_id for m in requests}

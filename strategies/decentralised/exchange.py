@@ -18,7 +18,7 @@ from flwr.serverapp import Grid
 
 from fl_lowrank.errors import CompressionError, ProtocolError, WireError
 from fl_lowrank.flower.conversions import wrap_bytes_in_record
-from fl_lowrank.flower.internals import log
+from fl_lowrank.flower.internals import MAX_TTL, log
 from fl_lowrank.research.consensus import CONSENSUS_KEY, Relay
 from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import STYPE, TRAIN, Reply, Request
@@ -176,7 +176,7 @@ class RelayExchange:
         """
         admit = self._limits.admit_message
         self._sent = {v: m for v, m in requests.items() if admit(round_, m)}
-        deadline = time.time() + self._timeout
+        deadline = time.time() + min(self._timeout, MAX_TTL)
         for vertex, message in self._sent.items():
             request = replace(self._requests.pop(vertex), deadline=deadline)
             node = message.metadata.dst_node_id

@@ -39,12 +39,12 @@ def count_noise_clients(strategy: object, *, rescales: bool) -> int:
 
 
 @contextmanager
-def calibrate_dp_noise(strategy: object, count: int) -> Iterator[None]:
+def calibrate_dp_noise(strategy: object, count: int) -> Iterator[bool]:
     """Make differential privacy wrappers calibrate their noise to ``count`` replies.
 
     The wrappers scale their noise to the configured number of sampled clients. If some
     replies are missing or unusable, each remaining reply has more weight, and needs
-    more noise.
+    more noise. The context's value says whether any noise is raised.
     """
     changed = [
         (layer, layer.num_sampled_clients)
@@ -54,7 +54,7 @@ def calibrate_dp_noise(strategy: object, count: int) -> Iterator[None]:
     for layer, _ in changed:
         layer.num_sampled_clients = count
     try:
-        yield
+        yield bool(changed)
     finally:
         for layer, configured in changed:
             layer.num_sampled_clients = configured

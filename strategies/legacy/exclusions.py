@@ -7,7 +7,6 @@ from typing import Any
 
 from fl_lowrank.wire.requests import REQUEST_KEY
 
-from ..inner.noise import count_noise_clients
 from ..ledger import Purpose
 from ..nodes.notices import NOTICE_SECONDS, pack_notice
 from .register import ask_for_properties
@@ -25,7 +24,7 @@ def count_usable(manager: Any, transport: Transport, method: Any) -> int:
     exclusions = transport.calls.run.state.registry.exclusions
     if not exclusions or transport.is_replaced:
         return int(method())
-    return len(exclusions.list_usable(_list_nodes(manager)))
+    return len(exclusions.list_usable(lambda: _list_nodes(manager)))
 
 
 def sample_usable(
@@ -41,17 +40,16 @@ def sample_usable(
     if not exclusions or transport.is_replaced:
         return method(num_clients, min_num_clients, criterion)
     minimum = num_clients if min_num_clients is None else min_num_clients
-    while not exclusions.has_enough(
-        usable := exclusions.hide(_list_nodes(manager)), minimum
-    ):
+    while not exclusions.has_enough(_list_nodes(manager), minimum):
         time.sleep(_POLL_SECONDS)
-
-    def select(proxy: Any) -> bool:
-        is_wanted = criterion is None or criterion.select(proxy)
-        return is_wanted and node_id_of(proxy) not in exclusions
-
-    count = min(num_clients, len(usable))
-    return method(count, minimum, SimpleNamespace(select=select))
+    usable = {
+        node_id_of(proxy)
+        for proxy in list(manager.all().values())
+        if node_id_of(proxy) not in exclusions
+        and (criterion is None or criterion.select(proxy))
+    }
+    is_usable = SimpleNamespace(select=lambda proxy: node_id_of(proxy) in usable)
+    return method(min(num_clients, len(usable)), minimum, is_usable)
 
 
 def drop_excluded(
@@ -63,11 +61,8 @@ def drop_excluded(
     """Check a strategy's sample, and remove its instructions to excluded clients."""
     exclusions = transport.calls.run.state.registry.exclusions
     pairs = [(node_id_of(pair[0]), pair) for pair in instructions]
-    noise_clients = 0
-    if purpose == "train":
-        noise_clients = count_noise_clients(strategy, rescales=True)
-    sample = [node for node, _ in pairs]
-    exclusions.check_sample(sample, list(transport.proxies), noise_clients)
+    sample, connected = [node for node, _ in pairs], list(transport.proxies)
+    exclusions.check_sample(sample, connected, purpose, [strategy], rescales=True)
     return [pair for node, pair in pairs if node not in exclusions]
 
 

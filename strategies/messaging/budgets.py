@@ -33,6 +33,8 @@ class Budget:
         The node that has confirmed a reference, and has not lost it since.
     renewed : int, optional
         The last round with a whole model that had a cause on the server.
+    has_sufficed : bool
+        Of an upload limit: whether an update was accepted since the last refusal.
     """
 
     limit: int = 0
@@ -48,6 +50,7 @@ class Budget:
     helpful: int = 0
     holder: int | None = None
     renewed: int | None = None
+    has_sufficed: bool = False
 
     def count_spent(self, round_: int) -> int:
         """Return the bytes that count for the limit in a round that has not ended."""

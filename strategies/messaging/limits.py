@@ -387,6 +387,7 @@ class LimitGuard:
 
     def record_update(self, pending: PendingRequest, reply: Reply) -> None:
         """Record what its upload limit has done to an accepted update."""
+        self.state.budgets.get(pending.client, "up").has_sufficed = True
         if reply.is_cut:
             self.state.ledger.by_client.record_cut_update(pending.client)
             if self.state.uplink.is_written:
@@ -413,12 +414,16 @@ class LimitGuard:
         kind, text = excess
         state = self.state
         trains = pending.purpose == "train"
+        budget = state.budgets.get(pending.client, "up")
+        # One odd reply, as after an overflow, says nothing about the next one.
+        may_pass = budget.has_sufficed or pending.bypass in _PASSING
         if trains:
-            self.state.budgets.get(pending.client, "up").blocked = pending.round
+            budget.blocked = pending.round
+            budget.has_sufficed &= kind is not Excess.TOO_LOW
         if kind is Excess.UNKNOWN and state.registrar.asks:
             state.registry.distrust_registrations(node)
         elif kind in (Excess.INVALID, Excess.UNKNOWN) or (
-            kind is Excess.TOO_LOW and trains and pending.bypass not in _PASSING
+            kind is Excess.TOO_LOW and trains and not may_pass
         ):
             self._exclude(pending, node, text)
         else:

@@ -9,7 +9,7 @@ may be sent, and whether a reply counts as a failure.
 import json
 import math
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from logging import WARNING
 from typing import NamedTuple
 
@@ -17,11 +17,12 @@ from flwr.app import Message
 
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
-from fl_lowrank.flower.node_wait import find_node_wait
+from fl_lowrank.flower.node_wait import find_node_wait, trial_nodes
 from fl_lowrank.limits import read_excess
 
 from ..incoming.withheld import is_withheld_id
-from ..ledger import Usage
+from ..inner.noise import count_noise_clients
+from ..ledger import Purpose, Usage
 from .node_record import NodeRecord, NodeState
 
 #: An app that lists the nodes more often for one sample is waiting for more of them.
@@ -81,7 +82,6 @@ class Exclusions:
         self._by_node: dict[int, Exclusion] = {}
         self._by_client: dict[str, Exclusion] = {}
         self._untold = set[int]()
-        self._hidden: list[int] = []  # from the last listing
         self._num_listings = 0  # that have hidden a node, since the last sample
         self._waiting_since: float | None = None
         self._has_sampled = False
@@ -145,17 +145,15 @@ class Exclusions:
 
     # Which nodes are usable
 
-    def hide(self, nodes: Iterable[int]) -> list[int]:
+    def select_usable(self, nodes: Collection[int]) -> list[int]:
         """Return those of the connected nodes that are not excluded."""
-        nodes = list(nodes)
-        self._hidden = [node for node in nodes if node in self]
         usable = [node for node in nodes if node not in self]
-        if usable or not self._hidden:
+        if usable or not nodes:
             self._waiting_since = None
         return usable
 
-    def has_enough(self, usable: Collection[int], minimum: int) -> bool:
-        """Return whether a strategy with a minimum may sample the result of `hide`.
+    def has_enough(self, nodes: Sequence[int], minimum: int) -> bool:
+        """Return whether a strategy with a minimum may sample the connected nodes.
 
         Excluded nodes count toward the minimum, so that the others can train.
 
@@ -165,32 +163,37 @@ class Exclusions:
             If the minimum has connected, but no usable node is known or returns.
         """
         self._num_listings = 0
-        if len(usable) + len(self._hidden) < minimum:
+        is_any_usable = bool(self.select_usable(nodes))
+        if len(nodes) < minimum:
             return False
-        if usable or not self._hidden:
+        if is_any_usable or not nodes:
             return True
-        self._check_any_usable(self._hidden)
-        self._check_wait()
+        self._check_any_usable(nodes)
+        self._check_wait(nodes)
         return False
 
-    def list_usable(self, nodes: Sequence[int]) -> list[int]:
-        """Return the nodes that an app should sample from.
+    def list_usable(self, list_nodes: Callable[[], Sequence[int]]) -> list[int]:
+        """Return those of the connected nodes that an app should sample from.
 
         An app with a wait of its own does not tell its minimum. If it keeps listing, it
         sees the excluded nodes too from then on, and its messages to them are not sent.
         """
-        usable = self.hide(nodes)
-        if not self._hidden:
+        if (trial := trial_nodes.get()) is not None:
+            return list(trial)
+        nodes = list_nodes()
+        usable = self.select_usable(nodes)
+        if len(usable) == len(nodes):
             return usable
         if (wait := find_node_wait()) is not None:
-            if self.has_enough(usable, wait.minimum):
-                wait.settle_for(len(usable))
+            num_filtered = len(nodes) - wait.count_visible(nodes)
+            if self.has_enough(nodes, wait.minimum + num_filtered):
+                wait.settle_for(wait.count_visible(usable))
             return usable
         self._num_listings += 1
         if not self.reveals or self._num_listings <= _LISTINGS_PER_SAMPLE:
             return usable
         if not usable and self._knows_usable_node():
-            self._check_wait()
+            self._check_wait(nodes)
             return usable
         return list(nodes)
 
@@ -204,18 +207,24 @@ class Exclusions:
             reason = self.explain(excluded[0])
             raise ProtocolError(_NONE_USABLE.format(self._who, reason))
 
-    def _check_wait(self) -> None:
+    def _check_wait(self, excluded: Sequence[int]) -> None:
         if self._waiting_since is None:
             self._waiting_since = time.monotonic()
             log(WARNING, _WAITING, self._who)
         if time.monotonic() - self._waiting_since > self.node_timeout:
-            details = self.node_timeout, self.explain(self._hidden[0])
+            details = self.node_timeout, self.explain(excluded[0])
             raise ProtocolError(_NONE_RETURNED.format(self._who, *details))
 
     # Whether a sample may be sent
 
     def check_sample(
-        self, sample: Collection[int], connected: Iterable[int], noise_clients: int = 0
+        self,
+        sample: Collection[int],
+        connected: Iterable[int],
+        purpose: Purpose,
+        strategies: Iterable[object],
+        *,
+        rescales: bool,
     ) -> None:
         """Raise `ProtocolError` if the exclusions leave too little of a sample.
 
@@ -223,20 +232,27 @@ class Exclusions:
         ----------
         sample, connected
             The nodes that the app is about to send a model, and all connected ones.
-        noise_clients : int
-            The number of clients to which the strategy's noise is calibrated, if the
-            sample is to train and the noise cannot be rescaled.
+        purpose : str
+            Whether the sample is to train or to evaluate.
+        strategies : iterable
+            The strategies that may aggregate the replies, and add noise to the result.
+        rescales : bool
+            Whether they will aggregate under `calibrate_dp_noise`.
         """
         if self._num_listings <= _LISTINGS_PER_SAMPLE:
             self._num_listings = 0
         self._has_sampled |= bool(sample)
+        if (cause := self.explain_absence()) is None:
+            return
         connected = [*connected, *sample]
-        excluded = [node for node in connected if node in self]
-        if self._has_sampled and excluded and len(excluded) == len(connected):
-            self._check_any_usable(excluded)
+        if self._has_sampled and connected and all(n in self for n in connected):
+            self._check_any_usable(connected)
+        if purpose != "train" or not sample:
+            return
+        needed = (count_noise_clients(x, rescales=rescales) for x in strategies)
+        noise_clients = max(needed, default=0)
         count = sum(node not in self for node in sample)
-        is_short = count < max(noise_clients, len(sample))
-        if sample and noise_clients and is_short and (cause := self.explain_absence()):
+        if noise_clients and count < max(noise_clients, len(sample)):
             details = noise_clients, count, cause
             raise ProtocolError(_TOO_FEW_FOR_NOISE.format(self._who, *details))
 

@@ -15,7 +15,7 @@ from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from fl_lowrank.errors import ProtocolError
-from fl_lowrank.flower.internals import activation_times, is_deployed, log
+from fl_lowrank.flower.internals import MAX_TTL, activation_times, is_deployed, log
 from fl_lowrank.parsing.names import format_names
 from fl_lowrank.wire.requests import REQUEST_KEY
 
@@ -405,7 +405,7 @@ class Registrar:
 
     def _create_message(self, node: int, request: bytes, ttl: float) -> Message:
         content = RecordDict({self._key: ConfigRecord({self._key: request})})
-        return Message(content, node, self._message_type, ttl=ttl)
+        return Message(content, node, self._message_type, ttl=min(ttl, MAX_TTL))
 
     def _read_replies(
         self, sent_to: Mapping[str, int], replies: Iterable[Message]

@@ -86,7 +86,10 @@ class OrderedGrid(ForwardingGrid):
         self.nodes: list[int] = []
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the registered nodes, ordered by client key."""
+        """Return the registered nodes that are not excluded, ordered by client key."""
+        return self._registrar.registry.exclusions.list_usable(self._list_nodes)
+
+    def _list_nodes(self) -> list[int]:
         nodes = None
         if self._registration_error is None:
             # A quarter of the wait, so that one hanging node does not use it up.
@@ -116,7 +119,7 @@ class OrderedGrid(ForwardingGrid):
             log(WARNING, _STILL_WAITING, msg)
             self._deadline = time.monotonic() + self._wait
         self.nodes = list(nodes)
-        return self._registrar.registry.exclusions.list_usable(nodes)
+        return self.nodes
 
     def _describe_wait(self, num_nodes: int) -> str:
         """Return how long the server has waited for nodes, and what to do."""

@@ -6,7 +6,7 @@ client gets its next message as soon as it has answered the previous one.
 
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from logging import INFO
@@ -23,7 +23,7 @@ from flwr.app import (
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
-from fl_lowrank.flower.internals import is_deployed, log
+from fl_lowrank.flower.internals import MAX_TTL, is_deployed, log
 
 from ..checkpoint.progress import TrainingProgress
 from ..grid import CompressedGrid
@@ -134,12 +134,12 @@ class NodeQueues:
         for message in ready:
             # Flower counts from the creation, but time in the queue must not count.
             age = time.time() - message.metadata.created_at
-            message.metadata.ttl = age + (self.timeout or _DEFAULT_TIMEOUT)
+            message.metadata.ttl = age + min(self.timeout or _DEFAULT_TIMEOUT, MAX_TTL)
         taken = set(self._watch.push(ready))
         for message in ready:
             if message.metadata.message_id in taken:
                 self.in_flight[message.metadata.message_id] = message
-            else:  # Flower rejects messages to disconnected nodes
+            else:  # Flower has rejected the message
                 self._answered.append((message, unavailable_reply(message)))
 
     def receive(self) -> Iterator[tuple[Message, Message]]:
@@ -259,13 +259,6 @@ def _list_resting_nodes(grid: Grid, *, has_begun: bool, is_stuck: bool) -> set[i
             limits.renew_limits(round_)
             return set()
     return spent
-
-
-def has_enough_nodes(grid: Grid, nodes: Collection[int], minimum: int) -> bool:
-    """Return whether the nodes that a grid has just listed reach a minimum."""
-    if isinstance(grid, CompressedGrid):
-        return grid._run_state.registry.exclusions.has_enough(nodes, minimum)
-    return len(nodes) >= minimum
 
 
 def _withhold_if_skewed(grid: Grid, evaluation: _Evaluation) -> None:

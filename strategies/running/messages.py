@@ -13,7 +13,6 @@ from fl_lowrank.plan.rules import Reason
 
 from ..aggregation.loop_inbox import LoopInbox
 from ..incoming.matching import PendingRequest
-from ..inner.noise import count_noise_clients
 from ..ledger import Purpose
 from ..messaging.in_flight import SentMessage
 from .run import Run, synchronized
@@ -64,10 +63,7 @@ def drop_excluded(
     """
     exclusions = run.state.registry.exclusions
     sample = [message.metadata.dst_node_id for message in messages]
-    noise_clients = 0
-    if purpose == "train" and exclusions.explain_absence():
-        noise_clients = count_noise_clients(strategy, rescales=True)
-    exclusions.check_sample(sample, connected, noise_clients)
+    exclusions.check_sample(sample, connected, purpose, [strategy], rescales=True)
     return [m for m in messages if m.metadata.dst_node_id not in exclusions]
 
 

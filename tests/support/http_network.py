@@ -13,7 +13,7 @@ import pytest
 from flwr.app import ConfigRecord, Message, RecordDict
 
 from fl_lowrank.flower.internals import HTTP_GRID_MODULE, NodeInfo, Run
-from fl_lowrank.flower.polling_loop import LOOP_MODULE
+from fl_lowrank.flower.private_names import LOOP_MODULE
 from fl_lowrank.strategies.nodes import (
     liveness,
     registration,

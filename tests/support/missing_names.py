@@ -5,7 +5,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
-from types import ModuleType
+from types import FunctionType, ModuleType
+from uuid import uuid4
 
 from fl_lowrank.flower.compatibility import LAST_TESTED, warn_missing
 from tests.support.small_runs import logged
@@ -19,6 +20,20 @@ def renamed_in_source(module: str, old: str, new: str) -> ModuleType:
     copy = ModuleType(module)
     exec(compile(source, module, "exec"), vars(copy))
     return copy
+
+
+@contextmanager
+def renaming_local(function: FunctionType, name: str) -> Iterator[None]:
+    """Rename a local in place, so that all modules that import the function see it."""
+    code = function.__code__
+    assert name in code.co_varnames
+    new = f"renamed_{uuid4().hex}"  # equal code objects are checked only once
+    names = tuple(new if old == name else old for old in code.co_varnames)
+    function.__code__ = code.replace(co_varnames=names)
+    try:
+        yield
+    finally:
+        function.__code__ = code
 
 
 @contextmanager

@@ -5,10 +5,12 @@ clock unless the loop polls a test grid, directly or through wrappers.
 """
 
 import math
+import sys
 import time
 from importlib import import_module
 
-from ...flower.polling_loop import LOOP_MODULE, find_polling_loop
+from ...flower.polling_loop import find_polling_loop
+from ...flower.private_names import LOOP_MODULE, Private
 
 
 class LoopClock:
@@ -53,4 +55,14 @@ def _sleep(seconds: float) -> None:
         clock.skip_wait()
 
 
-vars(import_module(LOOP_MODULE)).update(monotonic=_monotonic, sleep=_sleep)
+def _replace_clock() -> None:
+    """Replace both functions or none, since they must share one clock."""
+    import_module("flwr.serverapp.strategy")  # which imports the loop's module
+    names = getattr(sys.modules.get(LOOP_MODULE), "__dict__", {})
+    if names.keys() >= {"monotonic", "sleep"}:
+        names.update(monotonic=_monotonic, sleep=_sleep)
+    else:
+        Private.LOOP_CLOCK.warn()
+
+
+_replace_clock()

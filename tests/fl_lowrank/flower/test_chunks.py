@@ -234,6 +234,6 @@ def test_without_flowers_private_names_messages_keep_their_form(name, monkeypatc
     else:
         monkeypatch.setattr(internals, "_CHUNK_CACHE", name)
     message = create_message(record_of(draw_array(MIB)))
-    with expect_one_warning(name):
+    with expect_one_warning(name if name == "ArrayChunk" else "Array._chunks"):
         assert cut_into_chunks([message])[0] is message
         assert find_largest_config(MIB) == MIB

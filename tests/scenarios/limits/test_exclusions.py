@@ -2,21 +2,32 @@
 
 import json
 import logging
+import sys
 import time
+from functools import partial
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
+from flwr.serverapp import strategy as message_api
+from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.__main__ import main
 from fl_lowrank.errors import ProtocolError
+from fl_lowrank.flower.compatibility import warn_missing
+from fl_lowrank.flower.private_names import LOOP_MODULE, SAMPLE_NODES
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
+from fl_lowrank.strategies import FedBuff
 from tests.support.clock import Clock
 from tests.support.limited_fleet import (
     FRONT_ENDS,
+    NOISE,
     Fleet,
     draw_model,
     list_noise_multipliers,
     make_private,
 )
+from tests.support.missing_names import renaming_local
 
 #: The running statistics alone take 2.4 kB.
 TOO_LOW = {UPLOAD_KEY: 1000}
@@ -89,6 +100,165 @@ def test_no_exclusion_weakens_the_noise(front_end):
     else:
         fleet.run(3, front_end, evaluates=False)
         assert list_noise_multipliers(fleet)[-2:] == pytest.approx([1.0, 1.0], abs=0.1)
+
+
+@pytest.mark.parametrize(("count", "num_warnings"), [(2, 1), (4, 0)])
+def test_missing_legacy_results_do_not_weaken_the_noise(count, num_warnings, caplog):
+    fleet = create_fleet(count, 0)
+    make_private(fleet, "legacy", 4)
+    fleet.run(2, "legacy", evaluates=False)
+    assert list_noise_multipliers(fleet) == pytest.approx([1.0, 1.0], abs=0.1)
+    assert caplog.text.count("more noise than plain Flower adds") == num_warnings
+
+
+@pytest.fixture
+def short_waits(monkeypatch):
+    """Skip the sleeps of Flower's wait for nodes, and fail instead of hanging."""
+    waits = []
+
+    def sleep(seconds):
+        waits.append(seconds)
+        assert len(waits) < 20, "the strategy waits for ever"
+
+    monkeypatch.setattr(f"{LOOP_MODULE}.sleep", sleep)
+    return waits
+
+
+def hold_out(base, select):
+    """Return a strategy class that trains only on some of the listed nodes."""
+
+    class Holdout(base):
+        def configure_train(self, round_, arrays, config, grid):
+            others = SimpleNamespace(get_node_ids=lambda: select(grid.get_node_ids()))
+            return super().configure_train(round_, arrays, config, others)
+
+    return Holdout
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "FedBuff"])
+@pytest.mark.quick_cases("Compressed")
+def test_a_strategy_that_filters_the_nodes_trains_the_usable_ones(
+    front_end, short_waits
+):
+    fleet = create_fleet(3, 2)
+    held_out = fleet.connect().node_ids[0]
+    base, args = (FedBuff, (4, 2)) if front_end == "FedBuff" else (FedAvg, ())
+    kind = hold_out(base, lambda nodes: [n for n in nodes if n != held_out])
+    minimums = {"min_available_nodes": 4} | ({} if args else {"min_train_nodes": 4})
+    fleet.run(4, front_end, inner=kind(*args, fraction_evaluate=0.0, **minimums))
+    assert [site for site in range(5) if fleet.sizes["up", site]] == [1, 2]
+    assert 4 in fleet.models
+    assert not short_waits
+    if not args:
+        assert [fleet.list_trainers(r) for r in (2, 3, 4)] == [[1, 2]] * 3
+
+
+def test_a_filter_by_position_does_not_wait_either(short_waits):
+    fleet = create_fleet(3, 1)
+    kind = hold_out(FedAvg, lambda nodes: nodes[1:])
+    fleet.run(3, inner=kind(fraction_evaluate=0.0, min_train_nodes=3))
+    assert fleet.list_trainers(3) == [1, 2]
+
+
+def test_a_filtered_node_does_not_count_toward_the_minimum(short_waits):
+    fleet = create_fleet(3, 1)
+    kind = hold_out(FedAvg, lambda nodes: nodes[len(fleet.models) > 1 :])
+    with pytest.raises(AssertionError, match="waits for ever"):  # as in plain Flower
+        fleet.run(2, inner=kind(fraction_evaluate=0.0, min_available_nodes=4))
+
+
+def test_a_legacy_criterion_selects_among_the_usable_clients():
+    fleet = create_fleet(3, 1)
+    criterion = SimpleNamespace(select=lambda x: x.node_id != fleet.grid.node_ids[0])
+
+    def wrap(inner):
+        def configure_fit(server_round, parameters, client_manager):
+            sample = partial(client_manager.sample, criterion=criterion)
+            others = SimpleNamespace(num_available=lambda: 3, sample=sample)
+            return type(inner).configure_fit(inner, server_round, parameters, others)
+
+        inner.configure_fit = configure_fit
+        return inner
+
+    fleet.wrap = wrap
+    fleet.run(3, "legacy", evaluates=False)
+    assert [fleet.list_trainers(r) for r in (2, 3)] == [[1, 2]] * 2
+
+
+class Yielding(FedAvg):
+    def configure_train(self, *args):
+        yield from super().configure_train(*args)
+
+
+def test_a_strategy_that_yields_samples_no_excluded_node():
+    fleet = create_fleet(2, 3)
+    inner = Yielding(fraction_evaluate=0.0, min_train_nodes=2)
+    fleet.on_round = lambda round_: setattr(
+        inner, "fraction_train", 0.01 + (not round_) * 0.99
+    )
+    fleet.run(5, "CompressedGrid", inner=inner)
+    assert [fleet.list_trainers(r) for r in range(2, 6)] == [[0, 1]] * 4
+
+
+def test_the_noise_of_a_strategy_that_yields_is_not_weakened():
+    inner = Yielding(fraction_evaluate=0.0)
+    inner = message_api.DifferentialPrivacyServerSideFixedClipping(inner, 1.0, NOISE, 4)
+    with pytest.raises(ProtocolError, match="calibrated to 4 clients, but only 2"):
+        create_fleet(2, 2).run(3, "CompressedGrid", inner=inner)
+
+
+@pytest.mark.parametrize("name", SAMPLE_NODES.effects)
+@pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid"])
+@pytest.mark.quick_cases("Compressed-sample_size", "CompressedGrid-grid")
+def test_a_renamed_local_warns_and_raises_only_for_privacy(
+    front_end, name, short_waits, caplog
+):
+    """Without the local, a sample of three among all six has excluded nodes."""
+    warn_missing.cache_clear()
+    inner = FedAvg(0.1, 0.0, min_train_nodes=3, min_available_nodes=6)
+    private = message_api.DifferentialPrivacyServerSideFixedClipping(inner, 1, NOISE, 3)
+    fleet = create_fleet(3, 3)
+    with renaming_local(sys.modules[LOOP_MODULE].sample_nodes, name):
+        create_fleet(3, 3).run(4, front_end, inner=inner)
+        if front_end == "Compressed":  # which rescales the noise
+            fleet.run(4, front_end, inner=private)
+            multipliers = list_noise_multipliers(fleet)
+            assert multipliers
+            assert min(multipliers) > 0.9
+        else:
+            with pytest.raises(ProtocolError, match="calibrated to 3 clients"):
+                fleet.run(4, front_end, inner=private)
+    (warning,) = (text for text in caplog.messages if f"local {name} of" in text)
+    assert "fewer clients train" in warning
+
+
+@pytest.mark.parametrize(
+    ("overflows", "trains", "status"),
+    [
+        pytest.param({2, 4}, [1, 3, 5], "limited", id="single"),
+        pytest.param({2, 3}, [1], "excluded", id="repeated"),
+    ],
+)
+def test_a_refusal_after_an_accepted_update_costs_only_its_round(
+    overflows, trains, status
+):
+    """An array with a gap is sent without loss, and so exceeds the limit."""
+
+    class Overflowing(Fleet):
+        def measure(self, message, context, call_next):
+            self.is_limited = context.node_config["partition-id"] == self.limited
+            return super().measure(message, context, call_next)
+
+        def step(self, arrays):
+            arrays = super().step(arrays)
+            if self.is_limited and len(self.models) in overflows:
+                arrays["w0"][0, 0] = np.inf
+            return arrays
+
+    fleet = Overflowing({UPLOAD_KEY: "8kB"})
+    fleet.run(5, evaluates=False)
+    assert list(dict(fleet.sizes["up", 2])) == trains
+    assert fleet.get_usage()["status"] == status
 
 
 @every_front_end

@@ -15,7 +15,7 @@ from .shards import shard_bytes
 #: Jobs on a larger model run one at a time, and keep their tensors in a temporary file.
 _MAX_MODEL_BYTES = 2**28
 #: Jobs on a smaller model mostly hold the GIL, so threads would slow them down.
-_MIN_MODEL_BYTES = 2**21
+_MIN_MODEL_BYTES = 2**22
 #: All jobs together take at most so much RAM, and this fraction of what is available.
 _MAX_RAM_BYTES = 1.5e9
 _RAM_FRACTION = 0.25

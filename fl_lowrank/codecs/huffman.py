@@ -5,12 +5,20 @@ reduced to a hash table of 64 entries and a minimum match of seven bytes, becaus
 data has almost no matches, and each would cost more than it saves.
 """
 
-from compression import zstd
-
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import WireError
+from ..errors import MissingPackageError, WireError
+
+try:
+    from compression import zstd
+except ImportError as error:
+    raise MissingPackageError(
+        "fl-lowrank needs Python's module compression.zstd, but this Python was built "
+        "without libzstd. Install its headers (libzstd-dev on Debian and Ubuntu, "
+        "libzstd-devel on Fedora, zstd with Homebrew) and build Python again, or "
+        "install a prebuilt Python, as with: uv python install"
+    ) from error
 
 _OPTIONS: dict[int, int] = {
     zstd.CompressionParameter.strategy: zstd.Strategy.fast,

@@ -228,12 +228,30 @@ def test_a_column_is_left_out_with_a_warning(name, cells, reason):
         *((x, range(7, 3000, 7), 1) for x in ("paid", "PAID", "NumberSold", "IdleMs")),
         ("site_id", range(299), 1),
         ("case", WORDS[:100], 100),
-        ("case", [*range(20), "negative"], 21),
+        ("case", [*range(20), *["negative"] * 3], 21),
+        ("case", [0, 1, 2] * 3 + ["3+"], 4),
+        ("case", ["", "NA"] * 20 + ["yes"], 3),
     ],
 )
 def test_a_column_within_the_limits_is_used(name, cells, width):
     data = read(format_table(300, **{name: cells}))
     assert (data.sample_shape, data.warnings) == ((1 + width,), ())
+
+
+@pytest.mark.parametrize(
+    ("usual", "others"),
+    [
+        (range(1, 11), ["about 5"]),
+        (["1.5", "2.5", "", "NA"], ["3+", "many"]),
+        (["70 kg", "80 kg"], ["12 st"]),
+    ],
+)
+def test_a_few_cells_that_turn_numbers_into_categories_are_named(usual, others):
+    data = read(format_table(300, score=[*usual] * 10 + others))
+    (warning,) = data.warnings
+    assert warning.startswith("Column 'score' is read as")
+    assert f"it also has {', '.join(map(repr, others))};" in warning
+    assert data.sample_shape == (1 + len(usual) + len(others),)
 
 
 def test_categories_need_fewer_values_than_half_the_rows():

@@ -9,13 +9,16 @@ from typing import Any
 import numpy as np
 
 from ..raw import Array
-from .cells import Column, quote_cell
-from .numbers import NotANumberError, read_numbers
+from .cells import Column, join_items, quote_cell
+from .numbers import NotANumberError, read_numbers, separate_numbers
 from .values import number_values
 
 _MAX_CATEGORIES = 100
 #: More values with a digit are measurements or dates rather than categories.
 _MAX_WITH_DIGITS = 20
+#: Categories with a larger share of numbers were probably meant to be numbers.
+_MAX_NUMERIC_SHARE = 0.9
+_MAX_LISTED = 10
 #: IDs count as consecutive if this share of their steps is 1, as rows may be deleted.
 _MIN_CONSECUTIVE = 0.75
 _ID_NAME = re.compile(
@@ -66,6 +69,24 @@ class Categories:
         """See `Numbers`."""
         return self.indices[rows, None] == np.arange(self.width)
 
+    def explain_odd_cells(self) -> Iterator[str]:
+        """Yield a warning if only a few cells keep the column from being numbers.
+
+        The categories stay, since a cell such as "3+" beside 0, 1 and 2 is one.
+        """
+        sizes = np.bincount(self.indices).tolist()
+        counts = Counter(dict(zip(self.categories, sizes, strict=True)))
+        num_numbers, others = separate_numbers(counts)
+        num_filled = num_numbers + sum(counts[cell] for cell in others)
+        if others and num_numbers > _MAX_NUMERIC_SHARE * num_filled:
+            cells = join_items([*map(quote_cell, others)], _MAX_LISTED)
+            yield (
+                f"Column {_name_column(self.column)} is read as {self.width} "
+                f"categories, although {num_numbers:,} of its cells are numbers, "
+                f"because it also has {cells}; if it is meant to be numeric, correct "
+                "or empty these cells."
+            )
+
 
 @dataclass(frozen=True)
 class LeftOut:
@@ -77,9 +98,11 @@ class LeftOut:
 
     def explain(self) -> str:
         """Say why the column is left out."""
-        column = self.column
-        name = repr(column.name) if column.name else column.position + 1
-        return f"Column {name} is left out: {self.reason}."
+        return f"Column {_name_column(self.column)} is left out: {self.reason}."
+
+
+def _name_column(column: Column) -> str:
+    return repr(column.name) if column.name else str(column.position + 1)
 
 
 def read_features(

@@ -9,6 +9,7 @@ one of Excel's errors.
 import math
 import re
 from array import array
+from collections import Counter
 
 import numpy as np
 
@@ -64,6 +65,24 @@ def read_numbers(column: Column) -> dict[str, Array]:
     if not readings:
         raise NotANumberError(max(failed_rows))
     return readings
+
+
+def separate_numbers(counts: Counter[str]) -> tuple[int, list[str]]:
+    """Return how many cells are numbers, and the distinct others that are no gaps.
+
+    The commonest cells decide on the decimal mark and the unit.
+    """
+    num_numbers, fitting, others = 0, list[str](), list[str]()
+    for cell, count in counts.most_common():
+        try:
+            readings = read_numbers(Column("", 0, [*fitting, cell]))
+        except NotANumberError:
+            others.append(cell)
+            continue
+        fitting.append(cell)
+        if not math.isnan(next(iter(readings.values()))[-1]):
+            num_numbers += count
+    return num_numbers, others
 
 
 def _read_with_mark(column: Column, mark: str) -> Array:

@@ -95,6 +95,7 @@ def _build_table(sheet: Sheet, label_column: Column, max_bytes: int) -> Table:
         *sheet.warnings,
         *_explain_kept_ids(sheet, used[0]),
         *reasons,
+        *(x for c in used if isinstance(c, Categories) for x in c.explain_odd_cells()),
     )
     return Table(train, test, class_names, described, notes, warnings)
 

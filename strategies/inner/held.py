@@ -2,7 +2,7 @@
 
 A strategy *wraps* the one in its attribute ``strategy``, and *holds* those in its other
 attributes. A held strategy may be a mere fallback, so it counts only where overlooking
-it would do harm: for differential privacy, and in checkpoints.
+it would do harm: for differential privacy, for a server optimizer, and in checkpoints.
 
 docs/how-to/privacy.md says how a held DP wrapper differs from a wrapped one.
 """

@@ -2,11 +2,12 @@
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedYogi
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi
 
 from fl_lowrank.defaults import MOMENTUM_DOWNLINK
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
+from tests.support.holders import WAYS, hold
 from tests.support.small_runs import NUM_NODES, app_of, record_of, train
 
 START, CHANGE = np.random.default_rng(0).normal(size=(2, 200, 150)).astype("f4")
@@ -47,3 +48,13 @@ def test_a_ratio_refers_to_the_initial_dtypes_also_after_a_resume(
         arrays = FedAdam(fraction_evaluate=0.0).start(grid, arrays, num_rounds).arrays
         assert arrays["w"].dtype == "float64"
         assert measure_last_round(grid.ledger) == pytest.approx([expected] * 2, rel=0.2)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_held_optimizer_gets_the_settings_of_a_wrapped_one(way):
+    def select(strategy):
+        return Compressed(strategy)._run_settings.describe_uplink()
+
+    for optimizer in FedAdam(), FedAvgM(server_momentum=0.9):
+        assert select(hold(optimizer, way)) == select(optimizer) != select(FedAvg())
+    assert select(hold(FedAvg(), way)) == select(FedAvg())

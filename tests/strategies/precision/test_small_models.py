@@ -338,3 +338,18 @@ def test_the_mean_keeps_probabilities_that_fall_by_many_decades(settings):
         prior = np.average(replies, axis=0, weights=[1, 2, 3])
     assert prior.min() < 1e-40
     np.testing.assert_allclose(found, prior, rtol=1e-6)
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
+@pytest.mark.parametrize("second", [np.ones((2, 2)), np.eye(2)], ids=["ones", "eye"])
+@pytest.mark.quick_cases("eye-Compressed")
+def test_a_placeholder_may_have_ones(second, front_end):
+    moments = [
+        np.array([48.137, 2021.0]),
+        np.array([[2317.1709, 0.1], [0.1, 4e6 + 0.6]]),
+    ]
+    first = [np.zeros(2, np.float32), second.astype(np.float32)]
+    outcome = run_front_end(front_end, first, step=lambda _: moments)
+    np.testing.assert_equal(outcome.received[0], first)
+    for found, expected in zip(outcome.received[-1], moments, strict=True):
+        np.testing.assert_allclose(found, expected, rtol=1e-14)

@@ -6,7 +6,7 @@ server's array.
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -61,9 +61,9 @@ def replace_copies(
     checksums = json.loads(known.first or b"{}")
 
     def is_original(name: str) -> bool:
-        x = view_as_tensor(returned[name])
-        return (
-            bool(known.originals) and fingerprint_original(name, x) in known.originals
+        return bool(known.originals) and any(
+            fingerprint_original(name, view_as_tensor(x)) in known.originals
+            for x in _iter_precisions(returned[name])
         )
 
     def is_first_copy(name: str) -> bool:
@@ -82,6 +82,24 @@ def replace_copies(
         for name in names
         if is_first_copy(name) or is_original(name)
     }
+
+
+def _iter_precisions(x: NDArray[Any]) -> Iterator[NDArray[Any]]:
+    """Yield an array, also in each narrower dtype that holds it exactly.
+
+    A server optimizer may have widened the model since its fingerprint was taken.
+    """
+    yield x
+    for dtype in map(np.dtype, ("float32", "float16")):
+        if x.dtype.kind == "f" and dtype.itemsize < x.itemsize:
+            if not (_fits(sample_entries(x), dtype) and _fits(x, dtype)):
+                return
+            yield x.astype(dtype)
+
+
+def _fits(x: NDArray[Any], dtype: np.dtype[Any]) -> bool:
+    with np.errstate(over="ignore"):
+        return is_equal(x.astype(dtype), x)
 
 
 def _compute_checksum(x: NDArray[Any]) -> int:

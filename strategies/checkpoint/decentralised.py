@@ -10,26 +10,26 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.research.consensus import Relay
 
 from ..ledger import Ledger
-from .files import read_for_resume, read_progress, write_checkpoint
+from .files import CheckpointFile, read_for_resume, read_progress
 from .progress import TrainingProgress
 
 
 def save_relay(
     who: str,
-    path: Path,
+    file: CheckpointFile,
     relay: Relay,
     ledger: Ledger,
     progress: TrainingProgress,
     clock: Mapping[str, Any],
 ) -> None:
-    """Write a checkpoint atomically; see `write_checkpoint`.
+    """Write a checkpoint atomically; see `CheckpointFile.write`.
 
     Parameters
     ----------
     who : str
         Name of the strategy.
-    path : Path
-        Path of the checkpoint.
+    file : CheckpointFile
+        The run's checkpoint.
     relay, ledger, progress
         State of the run between two rounds.
     clock : Mapping[str, Any]
@@ -43,7 +43,7 @@ def save_relay(
         "progress": progress.state_dict(),
         "clock": dict(clock),
     }
-    write_checkpoint(who, path, relay.run_id, state)
+    file.write(relay.run_id, state)
 
 
 def resume_relay(

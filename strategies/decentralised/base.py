@@ -49,6 +49,7 @@ from fl_lowrank.wire.requests import EVALUATE, TRAIN
 from .. import overrides
 from ..aggregation.patience import Patience
 from ..checkpoint.decentralised import resume_relay, save_relay
+from ..checkpoint.files import CheckpointFile
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
 from ..nodes.grid_traits import unwrap_grid
@@ -273,17 +274,12 @@ class Decentralised(Clocked):
             self.restore_clock(clock)
         is_saved = self.checkpoint is not None or path is not None
         remove_with(relay.run_id, unwrap_grid(grid), None if is_saved else relay)
+        file = self.checkpoint and CheckpointFile(self.name, self.checkpoint)
 
         def save() -> None:
-            if self.checkpoint is not None:
-                save_relay(
-                    self.name,
-                    self.checkpoint,
-                    relay,
-                    exchange.ledger,
-                    progress,
-                    self.clock(),
-                )
+            if file is not None:
+                ledger = exchange.ledger
+                save_relay(self.name, file, relay, ledger, progress, self.clock())
 
         self.summary()
         save()  # so that no request ID is reused after a restart

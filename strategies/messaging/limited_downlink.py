@@ -18,6 +18,7 @@ from fl_lowrank.plan.causes import Cause
 from fl_lowrank.types import Tensors
 
 from .allowance import MAX_LAG, Allowance
+from .first_arrays import FirstArrays
 from .packing import ModelMessage, build_message
 
 #: An evaluation needs a delta of this share of the limit. The last round's model is
@@ -49,6 +50,8 @@ class LimitedRoute:
         Its results say whether the message may be sent.
     trains : bool
         Whether the client is to train, and not to evaluate.
+    first_arrays : FirstArrays, optional
+        See `Batch`.
     """
 
     server: Downlink
@@ -57,6 +60,7 @@ class LimitedRoute:
     before: ClientRecord
     allowance: Allowance
     trains: bool
+    first_arrays: FirstArrays | None = None
 
     def fit_message(self, route: Route, message: ModelMessage) -> ModelMessage:
         """Return the usual message or a smaller one, and record what is sent."""
@@ -134,7 +138,8 @@ class LimitedRoute:
         if omits_exact:
             exact = self.sender.target.exact_fingerprints
             route = route._replace(unchanged=frozenset(exact))
-        return _Candidate(encoding, record, build_message(self.sender, route))
+        message = build_message(self.sender, route, self.first_arrays)
+        return _Candidate(encoding, record, message)
 
     def _cut_message(self, cutter: Cutter, usual: _Candidate) -> _Candidate:
         """Return the unconfirmed deltas, and a new one in the room that they leave."""

@@ -6,7 +6,8 @@ only approximations of them.
 
 Models that training has derived from each other form a *series*. A run may have several
 at a time, as for clusters of clients. A client restarts when it is to train a model of
-another series than its last one, or an earlier model.
+another series than its last one, or an earlier model. Since no guess is complete, the
+app can also *declare* a restart, which ends all series.
 """
 
 from collections.abc import Mapping
@@ -18,8 +19,8 @@ from fl_lowrank.downlink.target import Target
 from fl_lowrank.flower.model import Model
 from fl_lowrank.sampling import Projections
 
-#: A return is noticed to the run's first model, and to so many of the latest ones.
-_MAX_MODELS = 4096
+from .known_models import KnownModels, abbreviate_digest, select_largest
+
 #: Beside its client's own series, a model is compared with so many of the latest ones.
 _MAX_COMPARISONS = 8
 #: A series remembers so many arrays beside its last model's, as of other submodels.
@@ -39,13 +40,14 @@ class RestartTracker:
 
     Attributes
     ----------
-    positions : dict
-        The position of each model, by the beginning of its digest.
+    known : KnownModels
+        The position of each model.
     series : dict
         The last arrays of each series that a client is still on, the latest last. Their
         keys include the shape, since arrays of different shapes cannot be compared.
     clients : dict
-        The place of the model that each client was last sent to train.
+        The place of the model that each client was last sent to train, unless a
+        declared restart has followed.
     latest : Place
         Of the last model.
     trained : set of str
@@ -53,14 +55,19 @@ class RestartTracker:
     has_several : bool
         Whether the run has shown several models at a time, or in turns. An earlier
         model then restarts only the clients that have trained a later one.
+    is_declared, was_declared : bool
+        Whether the app has declared that its next model restarts the training, and
+        whether such a model has ever been placed.
     """
 
-    positions: dict[str, int] = field(default_factory=dict)
+    known: KnownModels = field(default_factory=KnownModels)
     series: dict[int, Projections] = field(default_factory=lambda: {0: {}})
     clients: dict[str, Place] = field(default_factory=dict)
     latest: Place = field(default_factory=Place)
     trained: set[str] = field(default_factory=set)
     has_several: bool = False
+    is_declared: bool = False
+    was_declared: bool = False
     _num_series: int = 1
     _round: int = 0
     _places: dict[str, Place] = field(default_factory=dict)  # of that round's models
@@ -68,7 +75,8 @@ class RestartTracker:
 
     def is_placed(self, model: Model, round_: int) -> bool:
         """Return whether `place_model` has seen a model in this round."""
-        return round_ == self._round and _abbreviate(model) in self._places
+        is_current = round_ == self._round and not self.is_declared
+        return is_current and abbreviate_digest(model) in self._places
 
     def place_model(
         self,
@@ -84,15 +92,19 @@ class RestartTracker:
         ``client`` is its first recipient. A model that resembles the ``mean_reply``, or
         that ``is_refactored``, continues the training however far it has moved.
         """
-        if round_ != self._round:
+        if round_ != self._round or self.is_declared:
             self._round, self._places, self._offers = round_, {}, {}
             used = {self.latest.series, *(p.series for p in self.clients.values())}
             self.series = {i: x for i, x in self.series.items() if i in used}
         self.has_several |= bool(self._places)
-        position = self._find_position(target)
         last = self._select_arrays(self.latest.series, target)
+        moves = target.measure_moves(last)
+        position = self._find_position(target, moves)
 
-        if position < self.latest.position and not self.has_several:
+        if self.is_declared:
+            self.is_declared, self.was_declared = False, True
+            series, self.series, self.clients = None, {}, {}
+        elif position < self.latest.position and not self.has_several:
             series = None
         elif is_refactored:
             series = self.clients.get(client, self.latest).series
@@ -106,10 +118,20 @@ class RestartTracker:
         elif series != self.latest.series:
             self.has_several = True
 
-        self.trained |= {n for n, move in target.measure_moves(last).items() if move}
+        self.trained |= {name for name, move in moves.items() if move}
         self._extend_series(series, target)
-        self.latest = self._places[_abbreviate(target.model)] = Place(series, position)
+        self.latest = Place(series, position)
+        self._places[abbreviate_digest(target.model)] = self.latest
         return is_new
+
+    def is_only_successor(self, series: int) -> bool:
+        """Return whether the round has one model so far, which continues a series."""
+        return len(self._places) == 1 and self.latest.series == series
+
+    def record_evaluation(self, target: Target) -> None:
+        """Note the trained arrays of a model that may be abandoned after this use."""
+        moves = target.measure_moves(self._select_arrays(self.latest.series, target))
+        self.trained |= {name for name, move in moves.items() if move}
 
     def _select_arrays(self, series: int, target: Target) -> Projections:
         """Return a series' arrays that have the names and shapes of a model's."""
@@ -122,13 +144,12 @@ class RestartTracker:
         others = [x for x in self.series.pop(series, {}).items() if x[0] not in new]
         self.series[series] = dict(others[-_MAX_OTHER_ARRAYS:]) | new
 
-    def _find_position(self, target: Target) -> int:
-        positions = self.positions
-        if len(positions) > _MAX_MODELS:
-            del positions[[*positions][1]]
-        following = next(reversed(positions.values()), -1) + 1
-        following = max(following, self.latest.position + bool(positions))
-        return positions.setdefault(_abbreviate(target.model), following)
+    def _find_position(self, target: Target, moves: Mapping[str, float]) -> int:
+        changed = [name for name in target.lossy if moves.get(name) != 0.0]
+        if self.has_several:  # the others may be fixed heads, which return in turns
+            main = select_largest(target, self.trained.intersection(target.lossy))
+            moves = {name: moves[name] for name in main if name in moves}
+        return self.known.find_position(target, changed, moves, self.latest.position)
 
     def _find_series(
         self, target: Target, client: str, mean_reply: Projections
@@ -146,16 +167,22 @@ class RestartTracker:
 
     def offer_model(self, client: str, model: Model) -> None:
         """Note which model of this round a client is about to be sent for training."""
-        self._offers[client] = self._places[_abbreviate(model)]
+        self._offers[client] = self._places[abbreviate_digest(model)]
 
     def restarts(self, client: str) -> bool:
         """Return whether a client must forget its past to train the offered model.
 
         A client that has not trained yet may have evaluated the abandoned models.
         """
+        if self.owes_declared_restart(client):
+            return True
         place = self._offers[client]
         own = self.clients.get(client, place if self.has_several else Place())
         return place.series != own.series or place.position < own.position
+
+    def owes_declared_restart(self, client: str) -> bool:
+        """Return whether a client has not trained since the last declared restart."""
+        return self.was_declared and client not in self.clients
 
     def record_request(self, client: str) -> None:
         """Record that a client has been sent the offered model."""
@@ -164,12 +191,15 @@ class RestartTracker:
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {
-            "positions": self.positions,
+            "positions": self.known.by_model,
+            "array_positions": self.known.by_array,
             "series": [*self.series.items()],
             "clients": {client: [*place] for client, place in self.clients.items()},
             "latest": [*self.latest],
             "trained": sorted(self.trained),
             "several": self.has_several,
+            "is_declared": self.is_declared,
+            "was_declared": self.was_declared,
             "num_series": self._num_series,
         }
 
@@ -177,19 +207,17 @@ class RestartTracker:
     def from_state_dict(cls, stored: Mapping[str, Any]) -> Self:
         """Restore the tracker from a checkpoint."""
         return cls(
-            dict(stored["positions"]),
+            KnownModels(dict(stored["positions"]), dict(stored["array_positions"])),
             dict(stored["series"]),
             {client: Place(*place) for client, place in stored["clients"].items()},
             Place(*stored["latest"]),
             set(stored["trained"]),
             stored["several"],
+            stored["is_declared"],
+            stored["was_declared"],
             stored["num_series"],
         )
 
 
 def _label_arrays(target: Target) -> dict[str, str]:
     return {name: f"{name} {[*x.shape]}" for name, x in target.lossy.items()}
-
-
-def _abbreviate(model: Model) -> str:
-    return model.digest[:16]

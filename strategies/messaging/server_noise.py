@@ -154,7 +154,8 @@ class ServerNoise:
         """Return the state for a checkpoint that holds the ``next_model``.
 
         No reply is stored, since no noise protects it. Those arrays of the model that
-        the replies explain take their place.
+        the replies explain take their place. A momentum also needs the last two models,
+        and Nesterov's the last mean reply, which is stored if no noise was added to it.
         """
         lossy, explained = set[str](), {}
         if self._has_new_replies and next_model.arrays and not self.is_possible:
@@ -163,12 +164,17 @@ class ServerNoise:
             explained = {
                 n: projections[n] for n in lossy if self._explains(next_model, n)
             }
+        if self._has_new_replies:  # a model that is known says nothing about them
+            noiseless = set() if next_model.digest in self._models else set(explained)
+        else:
+            noiseless = self._lossy if self.verdict is Verdict.ABSENT else set()
         return {
             "verdict": str(self.verdict),
             "unbounded": self.has_unbounded_updates,
             "round": self._round,
             "digests": sorted(self._digests),
-            "last": dict([*self._models.items()][:1]),
+            "last": dict([*self._models.items()][:2]),
+            "mean": {n: x.weighted for n, x in self._sums.items() if n in noiseless},
             "lossy": sorted(lossy),
             "explained": explained,
         }
@@ -183,6 +189,7 @@ class ServerNoise:
             dict(stored["last"]),
             set(stored["digests"]),
         )
+        noise._replies.append(stored["mean"])
         if stored["lossy"]:
             noise.record_reply(stored["explained"], stored["lossy"])
         return noise

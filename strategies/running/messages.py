@@ -34,6 +34,7 @@ def compress_messages(
     ``bypass`` says why the messages must stay unchanged, if they must. Their bytes
     are then only counted, and the result is empty.
     """
+    run.check_not_replaced()
     if not run.compresses:
         bypass = Reason.OFF
     if bypass is not None:
@@ -112,6 +113,7 @@ def decompress_replies(
     ``given_up`` holds the IDs of requests whose replies are no longer awaited.
     ``inbox`` replaces the one for custom loops.
     """
+    run.check_not_replaced()  # before an update replaces its client's files
     run_state = run.state
     replies = list(replies)
     inbox = inbox or LoopInbox(run_state)

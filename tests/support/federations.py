@@ -48,6 +48,8 @@ class Federation:
         What each client's app has got, by round and client.
     requests : dict
         The request to train, by round and client.
+    wrapper : Compressed or CompressedGrid
+        Of the current or last run.
     """
 
     initial: Arrays = field(default_factory=lambda: {"w": draw(0)})
@@ -116,6 +118,7 @@ class Federation:
             grid = wrapper = CompressedGrid(grid, seed=0, **settings)
         else:
             strategy = wrapper = Compressed(strategy, seed=0, **settings)
+        self.wrapper = wrapper
 
         def keep(round_, arrays):
             self.models[round_:] = [read(arrays)]

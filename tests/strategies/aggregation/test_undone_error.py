@@ -8,7 +8,8 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.aggregation.undone_error import restore_undone_error
-from tests.support.small_runs import app_of, record_of, train
+from tests.support.federations import Federation, draw
+from tests.support.small_runs import app_of, record_of, run_state_of, train
 
 
 @pytest.mark.parametrize(("share", "restored"), [(0.8, 0.8), (0.2, 0.0)])
@@ -54,3 +55,17 @@ def test_nearly_solved_regression_has_the_loss_of_plain_flower():
     plain = compute_test_loss(FedAvg(fraction_evaluate=0.0), [])
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
     assert compute_test_loss(strategy, [CompressionMod()]) < 1.05 * plain
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_the_previous_model_outlasts_recovery_and_a_resume(is_forgotten, tmp_path):
+    path = tmp_path / "run.ckpt"
+    run = Federation().run(2, checkpoint=path)
+    if is_forgotten:
+        run_state_of(run.wrapper).recovery.record_restart()
+        run.wrapper._current_run.save_checkpoint()
+    assert path.stat().st_size < 2.9 * draw(0).nbytes  # that model is stored once
+    resumed = Compressed(run.wrapper.inner, resume=path)
+    resumed.start(run.grid, record_of(**run.initial), 2)
+    previous = run_state_of(resumed).previous_model["w"].numpy()
+    np.testing.assert_array_equal(previous, run.models[1]["w"])

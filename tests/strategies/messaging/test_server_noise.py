@@ -8,12 +8,13 @@ from flwr.serverapp.strategy import (
     DifferentialPrivacyServerSideFixedClipping,
     FedAdam,
     FedAvg,
+    FedAvgM,
     FedMedian,
 )
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.model import Model
-from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
+from fl_lowrank.strategies import Compressed, CompressedGrid, DiLoCo, FedBuff
 from fl_lowrank.strategies.messaging.server_noise import ServerNoise, Verdict
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.federations import Federation, draw, take_step
@@ -21,6 +22,7 @@ from tests.support.list_apps import ListApp, average
 from tests.support.small_runs import (
     Overriding,
     app_of,
+    logged,
     record_of,
     record_requests,
     train,
@@ -192,3 +194,23 @@ def test_a_checkpoint_holds_nothing_of_the_replies_behind_noise():
     noise = ServerNoise.from_state_dict(stored)
     noise.record_model(model_of(draw(1) + draw(2)), 2, is_restart=False)
     assert noise.is_possible
+
+
+@pytest.mark.parametrize("saves_result", [False, True])
+@pytest.mark.parametrize("name", ["FedAvgM", "Nesterov"])
+@pytest.mark.quick_cases("FedAvgM-False")
+def test_a_resumed_momentum_is_no_noise(name, saves_result, tmp_path):
+    path, run = tmp_path / "run.ckpt", Federation()
+    for resume in None, path:
+        strategy = DiLoCo(fraction_evaluate=0.0)
+        if name == "FedAvgM":
+            strategy = FedAvgM(fraction_evaluate=0.0, server_momentum=0.7)
+        grid = CompressedGrid(
+            run.grid, strategy=strategy, checkpoint=path, resume=resume
+        )
+        with logged() as warnings:
+            result = strategy.start(grid, grid.last_model or record_of(w=draw(0)), 4)
+        if saves_result:
+            grid.save(result.arrays)
+        assert not warnings
+        assert not is_bounded(run.requests[4, 0])

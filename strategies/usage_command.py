@@ -16,8 +16,8 @@ from .reporting.formatting import format_size
 
 _NAME = "fl-lowrank usage"
 _DESCRIPTION = (
-    "Print what each client has sent and received, and why any is excluded. The run "
-    "may still be going on."
+    "Print what each client has sent and received, and why any is excluded or cannot "
+    "evaluate. The run may still be going on."
 )
 #: The heading of each column with bytes, by its key.
 _SIZES = {
@@ -33,7 +33,7 @@ _LEGEND = "Largest and Limit are per round, and do not cover whole models."
 
 
 def format_usage(rows: Sequence[dict[str, Any]]) -> str:
-    """Return a table of the clients, followed by the reason for each exclusion."""
+    """Return a table of the clients, followed by each exclusion and each lag."""
     table = [["Client", "Status", "Rounds", "Updates", *_SIZES.values()]]
     for row in rows:
         counts = (str(row[key]) for key in ("client", "status", "rounds", "updates"))

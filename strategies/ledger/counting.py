@@ -38,6 +38,10 @@ from .value_sizes import measure_content
 
 _ZERO_TOTALS = Totals()
 _CLIENT_STATES = "limited in their bytes", "excluded"
+_UNEVALUATED = (
+    ". {} of the rounds had no evaluation by clients, because download limits left "
+    "some models too far behind; ledger.usage() shows whose, and the limits to set"
+)
 
 
 @dataclass
@@ -364,9 +368,10 @@ class Ledger:
         status : str
             ``"unlimited"``, ``"limited"`` or ``"excluded"``.
         reason : str
-            Why it is excluded; empty otherwise.
+            Why it is excluded, or that its model has lagged too far behind to
+            evaluate with its present download limit; empty otherwise.
         advised_upload_limit, advised_download_limit : int
-            The limits that an excluded client needs; 0 where no change is needed.
+            The limits that such a client needs; 0 where no change is needed.
         updates, cut_updates : int
             Number of its accepted updates, and of those that its limit has cut. They
             were encoded by ``budget`` instead of the run's compressor.
@@ -494,6 +499,8 @@ class Ledger:
         for count, what in zip(counts, _CLIENT_STATES, strict=True):
             if count:
                 text += f". {count} of {len(usage.list_clients())} clients were {what}"
+        if usage.num_unevaluated:
+            text += _UNEVALUATED.format(usage.num_unevaluated)
         return text
 
     def _estimate_network_traffic(self) -> NetworkTraffic:

@@ -5,11 +5,16 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from .rows import DIRECTIONS, Direction, Entry
+
+_LAGGING = (
+    "{} could not evaluate in {} of its rounds, last in round {}, because its model "
+    "lagged behind; raise its download limit to about {} bytes"
+)
 
 
 @dataclass(slots=True)
@@ -51,6 +56,14 @@ class Traffic:
         self.num_rounds += 1
 
 
+class Lag(NamedTuple):
+    """The evaluations that a client has missed with its present download limit."""
+
+    num_rounds: int
+    last_round: int
+    advised_limit: int
+
+
 @dataclass
 class Usage:
     """The traffic of all clients; its size does not depend on the number of rounds."""
@@ -60,6 +73,11 @@ class Usage:
     )
     #: The reason, and the advised upload and download limit, of each excluded client.
     excluded: dict[str, tuple[str, int, int]] = field(default_factory=dict)
+    lagging: dict[str, Lag] = field(default_factory=dict)
+    #: The number of rounds in which lagging clients have stopped all evaluations, and
+    #: the last of them.
+    num_unevaluated: int = 0
+    last_unevaluated: int = -1
 
     def add(self, entry: Entry) -> None:
         """Add a message to its client's sums."""
@@ -74,6 +92,8 @@ class Usage:
     def record_limits(self, client: str, upload: int, download: int) -> None:
         """Record a client's present limits."""
         self.traffic[client, "up"].limit = upload
+        if download != self.traffic[client, "down"].limit:
+            self.lagging.pop(client, None)
         self.traffic[client, "down"].limit = download
 
     def record_whole_model(self, entry: Entry, *, is_exempt: bool) -> None:
@@ -102,6 +122,16 @@ class Usage:
     def end_exclusion(self, client: str) -> None:
         """Record that a client may take part."""
         self.excluded.pop(client, None)
+
+    def record_lag(self, client: str, round_: int, advised_limit: int) -> None:
+        """Record that a client cannot evaluate; the first advice stays, as logged."""
+        count, last, advised = self.lagging.get(client, Lag(0, -1, advised_limit))
+        self.lagging[client] = Lag(count + (round_ != last), round_, advised)
+
+    def record_unevaluated(self, round_: int) -> None:
+        """Count a round in which no client's evaluation may be used."""
+        self.num_unevaluated += round_ != self.last_unevaluated
+        self.last_unevaluated = round_
 
     def renew_round(self, round_: int) -> None:
         """Let the further bytes of a round count as another one."""
@@ -140,9 +170,13 @@ class Usage:
         up, down = (self.traffic[client, direction] for direction in DIRECTIONS)
         reason, advised_up, advised_down = self.excluded.get(client, ("", 0, 0))
         status = "limited" if up.limit or down.limit else "unlimited"
+        if reason:
+            status = "excluded"
+        elif lag := self.lagging.get(client):
+            reason, advised_down = _LAGGING.format(client, *lag), lag.advised_limit
         return {
             "client": client,
-            "status": "excluded" if reason else status,
+            "status": status,
             "reason": reason,
             "advised_upload_limit": advised_up,
             "advised_download_limit": advised_down,
@@ -170,6 +204,9 @@ class Usage:
             "usage_keys": json.dumps(list(self.traffic)),
             "traffic": sums,
             "excluded": json.dumps(self.excluded),
+            "withheld": json.dumps(
+                [self.num_unevaluated, self.last_unevaluated, self.lagging]
+            ),
         }
 
     def load_state_dict(self, plain: Mapping[str, Any]) -> None:
@@ -179,3 +216,6 @@ class Usage:
             self.traffic[client, direction] = Traffic(*row)
         for client, (reason, up, down) in json.loads(plain["excluded"]).items():
             self.record_exclusion(client, reason, up, down)
+        withheld = json.loads(plain["withheld"])
+        self.num_unevaluated, self.last_unevaluated, lagging = withheld
+        self.lagging = {client: Lag(*lag) for client, lag in lagging.items()}

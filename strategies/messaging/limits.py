@@ -90,7 +90,8 @@ _SKEWED = (
 )
 _NO_EVALUATION = (
     "%s: clients' evaluations are withheld in rounds in which %s. Evaluate on the "
-    "server with evaluate_fn, or raise the download limits to about: %s"
+    "server with evaluate_fn, or raise the download limits to about: %s. If most of "
+    "the model is frozen, pass initial_arrays= on these clients instead"
 )
 _REPLACED = (
     "%s: the upload limit of %s is too low for the written uplink=, so such updates "
@@ -187,6 +188,9 @@ class LimitGuard:
                 # A round's evaluation and training each carry the fixed bytes.
                 size = 2 * allowance.fixed + max(allowance.usual, allowance.limit)
                 budget.helpful = advise_limit(size) if allowance.is_lagging else 0
+                if budget.helpful:
+                    usage = self.state.ledger.by_client
+                    usage.record_lag(client, pending.round, budget.helpful)
         if not batch.is_skewed:
             return None
         return self.explain_skew(
@@ -197,11 +201,18 @@ class LimitGuard:
         """Return and log why the last evaluations of some nodes must not count."""
         clients = map(self.state.registry.client_key, nodes)
         budgets = {client: self.state.budgets.get(client, "down") for client in clients}
-        lagging = [f"{c} {x.helpful} bytes" for c, x in budgets.items() if x.helpful]
+        lagging = {client: x for client, x in budgets.items() if x.helpful}
         if not is_skewed(len(lagging), len(nodes)):
             return None
+        usage = self.state.ledger.by_client
+        usage.record_unevaluated(max(x.evaluated for x in lagging.values()))
+        advised = [
+            f"{client} {lag.advised_limit} bytes"
+            for client, lag in usage.lagging.items()
+            if client in lagging
+        ]
         reason = _SKEWED.format(len(lagging), len(nodes))
-        self.state.advice.warn_once(_NO_EVALUATION, reason, format_names(lagging))
+        self.state.advice.warn_once(_NO_EVALUATION, reason, format_names(advised))
         return reason
 
     def check_round_has_clients(self, before: int | None = None) -> None:

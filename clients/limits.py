@@ -1,10 +1,10 @@
 """Reads a device's byte limits, and refuses the messages that exceed them."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from logging import INFO
 from typing import NamedTuple
 
-from flwr.app import Message
+from flwr.app import Context, Message
 
 from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.internals import count_array_bytes, is_secure_aggregation, log
@@ -27,6 +27,37 @@ _NOT_REGISTERED = (
     "the server does not know this limit, as with registration=False, and may send "
     "whole models"
 )
+
+#: A size, None for no limit, or a function that returns either for a node's Context.
+type LimitSetting = int | str | Callable[[Context], int | str | None] | None
+
+
+def parse_limit_setting(name: str, setting: LimitSetting) -> LimitSetting:
+    """Return a limit in bytes or None; a function is checked only when it is called."""
+    return setting if callable(setting) else parse_limit(name, setting) or None
+
+
+def read_limit(name: str, setting: LimitSetting, context: Context) -> int:
+    """Return a node's limit in bytes; 0 for none.
+
+    Raises
+    ------
+    SettingError
+        If the limit is invalid. A function's failure counts as a bad node config, so
+        that the node is excluded, and not taken for one without limits.
+    """
+    if not callable(setting):
+        return parse_limit(name, setting)
+    try:
+        return parse_limit(f"the result of {name}", setting(context))
+    except SettingError as error:
+        raise SettingError(f"{Excess.INVALID}: {error}") from None
+    except Exception as error:
+        msg = (
+            f"{Excess.INVALID}: {name}: expected a function that takes the Context and "
+            f"returns a size or None, but it has raised {error!r:.200}"
+        )
+        raise SettingError(msg) from error
 
 
 class Limits(NamedTuple):

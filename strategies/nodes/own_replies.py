@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from threading import Lock
 
-from flwr.app import Message, Metadata
+from flwr.app import ConfigRecord, Message, Metadata
 from flwr.serverapp import Grid
 
 from fl_lowrank.errors import WireError
@@ -64,7 +64,8 @@ class OwnRepliesGrid(ForwardingGrid):
 def _is_registration_request(message: Message) -> bool:
     if not message.has_content() or message.content.array_records:
         return False
-    data = message.content.config_records.get(REQUEST_KEY, {}).get(REQUEST_KEY)
+    record = message.content.config_records.get(REQUEST_KEY, ConfigRecord())
+    data = record.get(REQUEST_KEY)
     try:
         return isinstance(data, bytes) and Request.unpack(data).purpose == HELLO
     except WireError:

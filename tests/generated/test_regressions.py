@@ -497,3 +497,9 @@ def test_an_array_that_comes_to_resemble_another_keeps_its_own_residual() -> Non
             seed=500,
         )
     )
+
+
+def test_both_ends_start_from_the_same_zeros_beside_a_float16_array() -> None:
+    lossless = ArraySpec(shape=(72, 64), behavior="noisy", role="lossless rule")
+    arrays = ArraySpec(), lossless, ArraySpec(dtype="float16")
+    check_app(App(arrays=arrays, downlink=True))

@@ -274,7 +274,7 @@ class Decentralised(Clocked):
             self.restore_clock(clock)
         is_saved = self.checkpoint is not None or path is not None
         remove_with(relay.run_id, unwrap_grid(grid), None if is_saved else relay)
-        file = self.checkpoint and CheckpointFile(self.name, self.checkpoint)
+        file = CheckpointFile(self.name, self.checkpoint) if self.checkpoint else None
 
         def save() -> None:
             if file is not None:

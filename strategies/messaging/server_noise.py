@@ -164,8 +164,8 @@ class ServerNoise:
             explained = {
                 n: projections[n] for n in lossy if self._explains(next_model, n)
             }
-        if self._has_new_replies:  # a model that is known says nothing about them
-            noiseless = set() if next_model.digest in self._models else set(explained)
+        if self._has_new_replies:  # a model that ignores them shows nothing
+            noiseless = {n for n in explained if self._has_moved(next_model, n)}
         else:
             noiseless = self._lossy if self.verdict is Verdict.ABSENT else set()
         return {

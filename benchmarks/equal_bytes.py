@@ -18,8 +18,9 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from fl_lowrank.compare.equal_bytes.fitting import RowFit
 from fl_lowrank.tools.fitting.fit import TOLERANCE
-from simulations.storage.fits import RowFit, read_fits
+from simulations.storage.fits import read_fits
 from simulations.storage.results import RunFolder, compute_message_bytes
 
 _PAGE = Path(__file__).parents[1] / "docs" / "how-to" / "custom-compressors.md"

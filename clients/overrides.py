@@ -20,10 +20,14 @@ class ClientOverrides:
         Takes a `CompressionMod` and the function with which the mod answers a message.
         Returns the function to call instead. The mod's class imports this module, so
         the annotation cannot name it.
+    on_update : callable
+        Observes each update that a client has compressed. Takes the client's Context,
+        the request, the update without its residual, and the reply.
     """
 
     checks_deadlines: bool = True
     wrap_mod: Callable[[Any, Mod], Mod] = lambda mod, answer: answer
+    on_update: Callable[..., None] = lambda context, request, update, reply: None
 
 
 #: Not a context variable, since Flower and the app start threads of their own.

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank.defaults import AUTO, is_auto
 from fl_lowrank.errors import SettingError
 from fl_lowrank.parsing.numbers import bits_per_second
 from fl_lowrank.parsing.values import parse_int
@@ -23,13 +25,16 @@ from .app import App, pack_app, read_app
 from .comparison import Comparison
 from .configs import read_config, read_node_configs
 from .direction import SIGNS
+from .equal_bytes.sizes import combine_uplinks, parse_sizes, read_template
 from .guard import RUN_VARIABLE
+from .imports import import_compressors
 from .origin import Origin, describe_origin
-from .out_folder import OutFolder, is_result
+from .out_folder import OutFolder, is_result, name_files
 from .progress import show
-from .record import AppError
+from .record import CONTROL, AppError
 from .runs import Schedule
 from .scripts import Scripts, is_script, read_scripts
+from .sized_rows import DEFAULT, SizedRows
 from .text import describe_changes
 from .workspace import Workspace
 
@@ -53,6 +58,8 @@ def compare_app(
     presets: Sequence[str] = ("default", "compact"),
     uplinks: Sequence[str] = (),
     downlinks: Sequence[str] = (),
+    uplink_bytes: Sequence[str | int] = (),
+    imports: Sequence[str] = (),
     bandwidths: Sequence[str] = (),
     tolerances: Mapping[str, float] | None = None,
     directions: Mapping[str, str] | None = None,
@@ -111,6 +118,13 @@ def compare_app(
         The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
         each on its own. An app that compresses already also runs as it is, and keeps
         its remaining settings in the other compressed runs.
+    uplink_bytes : sequence of str or int
+        Sizes of a client's mean message, such as ``"20kB"``, or ``"auto"`` for the
+        default's. Each uplink with a ``?``, as in ``"topk(fraction=?)"``, and the
+        uplink ``"auto"`` are fitted to each size. The fitted runs take their downlink
+        from ``downlinks``, which may then have one value.
+    imports : sequence of str
+        Modules or ``.py`` files with custom compressors.
     bandwidths : sequence of str
         Links for which the saved time is estimated: ``"5Mbit"``, or ``"5Mbit:20Mbit"``
         for uplink and downlink.
@@ -123,13 +137,14 @@ def compare_app(
         With ``["."]``, the folder is not copied.
     out : path, optional
         A folder for the table, the JSON, the plots, and the log of each run. It also
-        keeps the finished runs, so that a later call only adds the missing seeds.
-        ``tolerances``, ``directions`` and ``bandwidths`` may differ in that call. Other
-        options, other versions of fl-lowrank, Python, Flower, PyTorch or NumPy, and
-        changed files start over, and move the results to a subfolder ``earlier-N``.
-        The files that count are those in the app's folder, and the imported modules
-        that are not installed. Documents, hidden files, shared data and files that the
-        app writes do not count, and neither do environment variables.
+        keeps the finished runs, so that a later call only adds the missing seeds and
+        settings. ``tolerances``, ``directions`` and ``bandwidths`` may differ in that
+        call. Other options, other versions of fl-lowrank, Python, Flower, PyTorch or
+        NumPy, and edited, added or removed files start over, and move the results to a
+        subfolder ``earlier-N``. The files that count are those in the app's folder, and
+        the imported modules that are not installed. Documents, hidden files other than
+        ``.env``, shared data and files that the app writes do not count, and neither do
+        environment variables.
 
     Raises
     ------
@@ -165,13 +180,9 @@ def compare_app(
         loaded = _load_app(app, client, num_rounds, read_config(run_config or {}))
         loaded = _configure_clients(loaded, num_clients, node_configs)
     seeds = parse_int("compare", "seeds", seeds, least=1)
-    settings = {
-        **{name: {"preset": name} for name in _to_list(presets)},
-        **{spec: {"uplink": spec} for spec in _to_list(uplinks)},
-        **{f"downlink {spec}": {"downlink": spec} for spec in _to_list(downlinks)},
-    }
-    for setting in settings.values():  # report mistakes before the first run
-        Compressed(FedAvg(), **dict[str, Any](setting))
+    for module in _to_list(imports):
+        import_compressors(module)
+    settings, sized = _list_settings(presets, uplinks, downlinks, uplink_bytes)
     links = {text: _parse_link(text) for text in _to_list(bandwidths)}
     # The first run tells the number of clients, since a script chooses its own.
     comparison = Comparison(0, settings, links, dict(tolerances or {}))
@@ -183,15 +194,17 @@ def compare_app(
     if out is not None:
         extras.load("matplotlib", "plots", "--out")
         Path(out).mkdir(parents=True, exist_ok=True)  # `share` may name it
-        options = {"settings": settings, "control": control, "share": sorted(share)}
-        origin = _describe_origin(loaded, options, Workspace(loaded.folder, share))
-        folder = OutFolder(Path(out), origin, seeds)
+        options = {"share": sorted(share)}
+        workspace = Workspace(loaded.folder, share)
+        origin = _describe_origin(loaded, options, workspace, Path(out).resolve())
+        rows = [*starmap(name_files, settings.items()), *sized.list_keys()]
+        folder = OutFolder(Path(out), origin, seeds, rows + [CONTROL] * control)
     workspace = Workspace(loaded.folder, share)  # after earlier results have moved
     if workspace.size > _LARGE_FOLDER:
         size = format_size(workspace.size)
         show(f"Each run copies {size}; pass large inputs to --share to save time.\n")
     try:
-        Schedule(comparison, loaded, workspace, folder, seeds, control).run_all()
+        Schedule(comparison, loaded, workspace, folder, seeds, control, sized).run_all()
     except KeyboardInterrupt:
         show("interrupted\n")
         if not comparison.runs:
@@ -203,6 +216,40 @@ def compare_app(
     if out is not None:
         comparison.save(out)
     return comparison
+
+
+def _list_settings(
+    presets: Sequence[str],
+    uplinks: Sequence[str],
+    downlinks: Sequence[str],
+    uplink_bytes: Sequence[str | int],
+) -> tuple[dict[str, dict[str, str]], SizedRows]:
+    """Return the arguments of ``Compressed`` by column, and the columns to fit."""
+    sizes, downlinks = parse_sizes(_to_list(uplink_bytes)), _to_list(downlinks)
+    methods = (
+        AUTO if sizes and is_auto(x) else read_template(x) or x
+        for x in _to_list(uplinks)
+    )
+    rows = combine_uplinks(list(dict.fromkeys(methods)), sizes)
+    settings = {name: {"preset": name} for name in _to_list(presets)}
+    for spec in (row for row in rows if isinstance(row, str)):
+        if sizes and spec == AUTO:
+            settings[DEFAULT] = {"preset": DEFAULT}
+        else:
+            settings[spec] = {"uplink": spec}
+    common = {}
+    if not sizes:
+        settings |= {f"downlink {spec}": {"downlink": spec} for spec in downlinks}
+    elif len(downlinks) > 1:
+        raise SettingError(
+            "expected at most one --downlink with --uplink-bytes, found "
+            f"{len(downlinks)}; run the command once for each"
+        )
+    elif downlinks:
+        common["downlink"] = downlinks[0]
+    for setting in (*settings.values(), common):  # report mistakes before the first run
+        Compressed(FedAvg(), **dict[str, Any](setting))
+    return settings, SizedRows([x for x in rows if not isinstance(x, str)], common)
 
 
 def _load_app(
@@ -228,9 +275,9 @@ def _configure_clients(
 
 
 def _describe_origin(
-    app: App | Scripts, options: Mapping[str, object], workspace: Workspace
+    app: App | Scripts, options: Mapping[str, object], workspace: Workspace, out: Path
 ) -> Origin:
-    """Return all that the runs of an app depend on, besides their seeds."""
+    """Return all that the runs of an app depend on, besides seeds and settings."""
     options = {**options, "folder": app.folder, "clients": app.num_clients}
     scripts = []
     caller = None
@@ -245,13 +292,17 @@ def _describe_origin(
         # The script that has pickled an app also holds the number of seeds.
         if app.digest and (main := getattr(sys.modules["__main__"], "__file__", None)):
             caller = Path(main).resolve()
-    return describe_origin(
-        options, workspace, scripts, lambda path: path == caller or is_result(path)
-    )
+    holds_app = app.folder.is_relative_to(out)
+
+    def is_ignored(path: Path) -> bool:
+        is_output = path.is_relative_to(out) and not holds_app and path.suffix != ".py"
+        return is_output or path == caller or is_result(path)
+
+    return describe_origin(options, workspace, scripts, is_ignored)
 
 
-def _to_list(texts: Iterable[str]) -> list[str]:
-    return [texts] if isinstance(texts, str) else list(map(str, texts))
+def _to_list(texts: Iterable[object]) -> list[str]:
+    return [str(texts)] if isinstance(texts, str | int) else list(map(str, texts))
 
 
 def _check_directions(directions: Mapping[str, str]) -> dict[str, str]:

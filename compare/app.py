@@ -6,8 +6,9 @@ import marshal
 import pickle
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from types import CodeType
@@ -23,8 +24,6 @@ from .record import AppError
 from .workspace import Relocation, is_absolute_path
 
 DEFAULT_CLIENTS = 10
-#: How cloudpickle names each class that it pickles by value.
-_RANDOM_ID = re.compile(r"[0-9a-f]{12}4[0-9a-f]{3}[89ab][0-9a-f]{15}")
 _COUNT_KEY = re.compile(r"(.*\.)?num[-_](clients|partitions|supernodes)")
 
 
@@ -96,14 +95,31 @@ class _PathUnpickler(pickle.Unpickler):
 
 
 class _StablePickler(cloudpickle.Pickler):  # type: ignore[misc]  # has no types
-    """Leaves out what differs between processes: IDs of classes, and addresses."""
+    """Leaves out what differs between processes: IDs, addresses, the order of sets."""
+
+    def __init__(self, file: io.BytesIO, open_sets: tuple[int, ...] = ()) -> None:
+        super().__init__(file)
+        self._open_sets = open_sets
 
     def persistent_id(self, value: object) -> bytes | None:
         if torch.is_storage(value):
             file = io.BytesIO()
             torch.save(value, file)
             return hashlib.sha256(file.getbuffer()).digest()
-        return b"" if isinstance(value, str) and _RANDOM_ID.fullmatch(value) else None
+        if isinstance(value, set | frozenset):
+            return self._digest_set(value)
+        # A class that is pickled by value gets a random ID.
+        class_ids = cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID
+        return b"" if isinstance(value, str) and value in class_ids else None
+
+    def _digest_set(self, items: Set[object]) -> bytes:
+        if id(items) in self._open_sets:  # an item refers to its set
+            return b""
+        pickler = partial(_StablePickler, open_sets=(*self._open_sets, id(items)))
+        parts = sorted(pickle_object(item, pickler) for item in items)
+        return hashlib.sha256(
+            b"".join([type(items).__name__.encode(), *parts])
+        ).digest()
 
 
 def pickle_object(component: object, pickler: Any = _SourcePickler) -> bytes:

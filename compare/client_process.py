@@ -51,7 +51,7 @@ class ClientProcess:
         self._index = index
         # A client may read files that the server writes when it starts.
         self._port = wait_for_server(folder)
-        self._pairing = Pairing(job.settings, job.seed, folder)
+        self._pairing = Pairing(job.settings, job.seed, folder, job.pilot_folder)
 
     def run(self, relocation: Relocation) -> None:
         """Load the clients, and answer the server."""

@@ -12,11 +12,20 @@ from typing import Any
 
 from fl_lowrank.defaults import PRESETS
 from fl_lowrank.errors import CompressionError, SettingError
-from fl_lowrank.parsing.command import Parser, normalize_flags, parse_float, parse_int
+from fl_lowrank.parsing.command import (
+    Parser,
+    normalize_flags,
+    one_of,
+    parse_float,
+    parse_int,
+)
 from fl_lowrank.runtime.system import STOP_SIGNALS
 
 from .api import COMMAND, compare_app
+from .comparison import Comparison
 from .configs import read_config
+from .paper_table import FORMATS
+from .text import list_caveats
 
 
 def parse_config(text: str) -> dict[str, Any]:
@@ -80,13 +89,20 @@ def _create_parser() -> argparse.ArgumentParser:
         help="runs with each setting; measuring the noise needs 2 or more (default: 1)")
     add("--no-control", dest="control", action="store_false",
         help="skip the noise control, a run per seed that only rounds the updates")
-    add("--presets", nargs="*", default=["default", "compact"], metavar="NAME",
+    add("--presets", nargs="*", metavar="NAME",
         help="the presets to compare with plain Flower; --presets without a name tries "
-        "no preset (default: both 'default' and 'compact')")
+        "no preset (default: 'default' and 'compact'; with --uplink-bytes, none)")
     add_list("--uplink", dest="uplinks", metavar="SPEC",
         help="also try this compressor of updates, e.g. 'topk(fraction=0.01)'")
     add_list("--downlink", dest="downlinks", metavar="SPEC",
-        help="also try this compressor of the global model, or 'none'")
+        help="also try this compressor of the global model, or 'none'; with "
+        "--uplink-bytes, the downlink of all fitted runs")
+    add_list("--uplink-bytes", metavar="SIZE",
+        help="size of a client's mean message, such as 20kB, or auto for the default's "
+        "size; a pilot run fits the ? of each --uplink to it, as in topk(fraction=?), "
+        "and --uplink auto needs no ?")
+    add_list("--import", dest="imports", metavar="MODULE",
+        help="a module or .py file with custom compressors")
     add_list("--bandwidth", dest="bandwidths", metavar="UP[:DOWN]",
         help="estimate the time saved on this link, e.g. 5Mbit or 5Mbit:20Mbit")
     add_list("--tolerance", dest="tolerances", type=_parse_tolerance,
@@ -97,10 +113,13 @@ def _create_parser() -> argparse.ArgumentParser:
         help="which is better, for a metric with an unusual name, e.g. profit=higher")
     add_list("--share", metavar="PATH",
         help="use this path in place, instead of a copy per run, e.g. data or ../data")
-    add("--json", action="store_true", help="print JSON instead of the table")
+    output = parser.add_mutually_exclusive_group().add_argument
+    output("--json", action="store_true", help="print JSON instead of the table")
+    output("--format", type=one_of(tuple(FORMATS)), choices=tuple(FORMATS),
+        help="print only one table for a paper: the main metric and the bytes")
     add("--out", metavar="FOLDER",
         help="write the table, JSON, plots and logs there, and keep the runs for a "
-        "later call with more seeds")
+        "later call with more seeds, settings or sizes")
     # fmt: on
     return parser
 
@@ -117,11 +136,13 @@ def _attach_modules(arguments: Sequence[str]) -> list[str]:
 
 
 def _parse_options(arguments: Sequence[str]) -> dict[str, Any]:
-    """Return the arguments of `compare_app`, and ``json``."""
+    """Return the arguments of `compare_app`, ``json`` and ``format``."""
     parser = _create_parser()
     end = arguments.index("--") if "--" in arguments else len(arguments)
     options = vars(parser.parse_args(_attach_modules(normalize_flags(arguments[:end]))))
     options["arguments"] = rest = list(arguments[end + 1 :])
+    if options["presets"] is None:
+        options["presets"] = [] if options["uplink_bytes"] else ["default", "compact"]
     presets = options["presets"]
     if module := options.pop("module"):
         if options["app"] is not None:
@@ -155,10 +176,21 @@ def _split_at_seeds(arguments: Sequence[str]) -> tuple[str, str]:
     return f"{before} ", f" {shlex.join(arguments[stop:])}".rstrip()
 
 
+def _print_result(comparison: Comparison, form: str | None) -> None:
+    """Print the report or JSON; or a paper's table, and to standard error its notes."""
+    if form is not None and form in FORMATS:
+        print(comparison.format_table(form), end="", flush=True)
+        for note in list_caveats(comparison):
+            print(note, file=sys.stderr)
+    else:
+        print(comparison.to_json() if form else comparison, flush=True)
+
+
 def main(arguments: Sequence[str]) -> int:
     """Print the comparison, and return the exit code."""
     options = _parse_options(arguments)
-    prints_json = options.pop("json")
+    form = "json" if options.pop("json") else None
+    form = options.pop("format") or form
     # A notebook's plotting backend may be missing here, and the plots need none.
     os.environ.pop("MPLBACKEND", None)
     # A canceled CI job must also end the running app, and remove its copy.
@@ -180,5 +212,5 @@ def main(arguments: Sequence[str]) -> int:
             signal.signal(number, handler)
     print(file=sys.stderr)
     with suppress(BrokenPipeError):  # the reader, such as ``head``, has exited
-        print(comparison.to_json() if prints_json else comparison, flush=True)
+        _print_result(comparison, form)
     return 130 if comparison.is_interrupted else int(bool(comparison.list_violations()))

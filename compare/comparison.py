@@ -5,8 +5,12 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from fl_lowrank.errors import SettingError
+
 from . import text
 from .measurements import Measurements
+from .paper import list_paper_rows
+from .paper_table import FORMATS
 from .plots import draw_metrics
 from .record import PLAIN
 from .verdict import Verdict, judge_setting, list_violations
@@ -34,6 +38,9 @@ class Comparison(Measurements):
         The name of the app's folder, which the plots show.
     command : tuple of str
         What precedes and follows the number, where a verdict asks for more seeds.
+    fits : dict
+        For each column of ``uplink_bytes``: its ``method``, its ``target`` in bytes,
+        and the fitted ``spec``, or the ``failure`` that says why there is none.
     effects : dict
         The `Effect` of plain Flower and of each setting that has a finished run.
     control : Effect, optional
@@ -64,6 +71,21 @@ class Comparison(Measurements):
         """
         return list(list_violations(self))
 
+    def format_table(self, form: str) -> str:
+        """Return the table for a paper, as ``"markdown"``, ``"latex"`` or ``"csv"``.
+
+        It has the main metric of the verdicts with its paired difference to plain
+        Flower, and the bytes in both directions.
+
+        Raises
+        ------
+        SettingError
+            If the form is unknown.
+        """
+        if form not in FORMATS:
+            raise SettingError(f"expected one of {', '.join(FORMATS)}, found {form!r}")
+        return FORMATS[form](list_paper_rows(self))
+
     def to_json(self) -> str:
         """Return the table's numbers and each run's curves; NaN becomes null."""
         control = self.control
@@ -79,6 +101,8 @@ class Comparison(Measurements):
             "changed_files": self.changed_files,
             "control": control and asdict(control),
             "effects": {name: asdict(effect) for name, effect in self.effects.items()},
+            "fits": {name: asdict(fit) for name, fit in self.fits.items()},
+            "message_bytes": {name: self.measure_message(name) for name in self.runs},
             "curves": {
                 name: [run.curves for run in runs] for name, runs in self.runs.items()
             },
@@ -87,7 +111,7 @@ class Comparison(Measurements):
         return json.dumps(finite, indent=2)
 
     def save(self, folder: str | os.PathLike[str]) -> None:
-        """Write the table, the JSON, and a plot of each metric to a folder."""
+        """Write the table, the JSON, and the plots to a folder."""
         Path(folder).mkdir(parents=True, exist_ok=True)
         Path(folder, "comparison.txt").write_text(f"{self}\n", "utf-8")
         Path(folder, "comparison.json").write_text(self.to_json(), "utf-8")

@@ -1,7 +1,9 @@
 """Plotting helpers shared by all figures."""
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -179,26 +181,34 @@ def scale_axes(axes: Axes, log: str, *, is_narrow: bool = False) -> None:
             axis.set_major_locator(MaxNLocator("auto", integer=True, min_n_ticks=1))
 
 
+def assign_colors(
+    names: Iterable[str], fixed: Mapping[str, str] | None = None
+) -> dict[str, str]:
+    """Give the next color to each distinct name, except to the ``fixed`` ones.
+
+    If ``fixed`` is given, no other name gets `DEFAULT_COLOR`.
+    """
+    from matplotlib.colors import TABLEAU_COLORS
+
+    palette = cycle(c for c in TABLEAU_COLORS if fixed is None or c != DEFAULT_COLOR)
+    return {x: (fixed or {}).get(x) or next(palette) for x in dict.fromkeys(names)}
+
+
 def choose_styles(
     names: Sequence[str], colors: Mapping[str, str] | None = None
 ) -> dict[str, dict[str, Any]]:
     """Return a color, marker and line style for each name.
 
     If ``colors`` is given, the names in it have these colors, and no other name gets
-    `DEFAULT_COLOR`.
+    `DEFAULT_COLOR`. Names with the same color differ in their lines.
     """
-    from matplotlib.colors import TABLEAU_COLORS
-
-    palette = [c for c in TABLEAU_COLORS if colors is None or c != DEFAULT_COLOR]
+    colors = assign_colors(names, colors)
     styles = {}
-    num_used = 0
+    num_used = Counter[str]()
     for i, name in enumerate(names):
-        if colors and name in colors:
-            color, line = colors[name], _LINES[0]
-        else:
-            cycle, index = divmod(num_used, len(palette))
-            color, line = palette[index], _LINES[cycle % len(_LINES)]
-            num_used += 1
+        color = colors[name]
+        line = _LINES[num_used[color] % len(_LINES)]
+        num_used[color] += 1
         styles[name] = {
             "color": color,
             "marker": _MARKERS[i % len(_MARKERS)],

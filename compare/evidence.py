@@ -121,6 +121,10 @@ class Evidence:
         """Whether plain Flower improves the metric, whatever the setting does."""
         return self.measures_quality and self.progress > _NEGLIGIBLE * self.scale
 
+    def is_negligible(self, amount: float) -> bool:
+        """Return whether an amount is only rounding, or too small to be shown."""
+        return abs(amount) <= 1e-12 * self.scale or self.unit.is_negligible(amount)
+
     def extrapolate(self, factor: float) -> Self:
         """Return the evidence of ``factor`` times the seeds, with the same spread."""
         if self.margin is None:

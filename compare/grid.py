@@ -21,6 +21,7 @@ from fl_lowrank.tools.testing.grid import synchronized
 from fl_lowrank.tools.testing.records import Direction
 
 from .client import Clients
+from .model_watch import list_arrays
 from .record import AppError, Call
 from .recorder import Recorder, read_reply
 
@@ -128,6 +129,7 @@ class PairedGrid(LoopbackGrid):
             call = self._recorder.add_call(message, self._index[node_id], self.exchange)
             call.bytes_down, call.overhead = self._measure(message, len(data), "down")
             self._calls[message.metadata.message_id] = call
+            self._recorder.add_request_arrays(message, call)
             timeout = min(self._find_timeout(), message.metadata.ttl)
             timeout = self._refused_timeouts.pop(call.key, timeout)
             self._sent[message.metadata.message_id] = message.metadata, timeout
@@ -135,8 +137,11 @@ class PairedGrid(LoopbackGrid):
             call = self._calls.pop(message.metadata.reply_to_message_id)
             call.bytes_up, overhead = self._measure(message, len(data), "up")
             call.overhead += overhead
+            call.array_bytes = sum(map(len, list_arrays(message)))
+            call.array_bytes -= _count_duplicates(message)
             call.seconds = record.seconds["mod"] - self._charged
             self._charged = record.seconds["mod"]
+            self._recorder.add_reply_arrays(message, call)
             if call.kind != "registration":
                 read_reply(message, call)
             request, timeout = self._sent.pop(message.metadata.reply_to_message_id)

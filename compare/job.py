@@ -3,6 +3,7 @@
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from .app import App
@@ -15,6 +16,7 @@ class Job:
 
     With ``secret``, its processes authenticate each other. ``plain_exception`` is the
     ``caught_exception`` of the first plain run, and ``plain_crash`` its ``late_error``.
+    A pilot has a ``pilot_folder`` for its updates, and ends after a few rounds.
     """
 
     app: App | Scripts
@@ -24,6 +26,7 @@ class Job:
     wraps_loop: bool = False
     plain_exception: str = ""
     plain_crash: str = ""
+    pilot_folder: Path | None = None
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
     @property

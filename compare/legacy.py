@@ -7,6 +7,7 @@ from inspect import getattr_static, isfunction
 from typing import Any
 
 from flwr.app import Context
+from flwr.common import Parameters
 from flwr.server import (
     History,
     LegacyContext,
@@ -109,6 +110,9 @@ def pair_legacy_api(
 
     def evaluate(method: Any, /, *args: Any, **kwargs: Any) -> Any:
         with recorder.charge("app"):
+            for parameters in (*args, *kwargs.values()):
+                if isinstance(parameters, Parameters):
+                    recorder.add_evaluated_model(parameters.tensors)
             result = method(*args, **kwargs)
         match result:  # a custom server may keep no History
             case (loss, dict(metrics)):

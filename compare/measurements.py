@@ -7,7 +7,8 @@ from fl_lowrank.errors import SettingError
 
 from .direction import find_direction, is_about_machine
 from .effect import Effect, Pair, compute_effect, read_last_values
-from .record import CONTROL, PLAIN, RunRecord
+from .equal_bytes.fitting import RowFit
+from .record import CONTROL, PLAIN, RunRecord, compute_message_bytes
 
 
 @dataclass(repr=False)
@@ -25,6 +26,7 @@ class Measurements:
     changed_files: list[str] = field(default_factory=list)
     directions: dict[str, str] = field(default_factory=dict)
     app_name: str = field(default="", init=False)
+    fits: dict[str, RowFit] = field(default_factory=dict, init=False)
     command: tuple[str, str] = field(default=("--seeds ", ""), init=False)
 
     @property
@@ -44,6 +46,11 @@ class Measurements:
         return len(checksums) > 1 and len(set(checksums)) == 1
 
     @property
+    def is_model_constant(self) -> bool:
+        """Whether training has never changed the global model of a plain run."""
+        return any(run.is_model_constant for run in self.runs[PLAIN])
+
+    @property
     def is_repeatable(self) -> bool | None:
         """Whether two plain runs exchanged the same arrays; None without the second."""
         if self.repetition is None:
@@ -59,6 +66,10 @@ class Measurements:
         runs = self.control_runs if name == CONTROL else self.runs[name]
         pairs = zip(self.runs[PLAIN], runs, strict=False)
         return [(plain, run) for plain, run in pairs if not (plain.error or run.error)]
+
+    def measure_message(self, name: str) -> float:
+        """Return the bytes of the arrays in a column's mean training reply."""
+        return compute_message_bytes(run for _, run in self.list_pairs(name))
 
     def match_metrics(self, wanted: str, option: str) -> list[str]:
         """Return the rows of the table that an option names, and raise if none."""

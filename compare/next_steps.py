@@ -37,7 +37,7 @@ def list_next_steps(
     """Yield the costliest arrays and the lines to add, for settings that do no harm."""
     findings = {x: collect_findings(comparison, x) for x in effects if x != PLAIN}
     names = [name for name, found in findings.items() if found and found.is_advisable]
-    if not names:
+    if not names or comparison.is_model_constant:
         return
     plain, run = comparison.list_pairs(names[0])[0]
     lossless = _list_lossless_directions(comparison, names[0])
@@ -161,9 +161,11 @@ def _list_lines(
     elif any(settings.values()):
         yield "The app compresses already. To choose a setting, write on the server:"
     for arguments in settings.values():
-        for key, value in arguments.items():
-            option = "" if value == "default" else f', {key}="{value}"'
-            yield f"  {target} = {wrapper}({target}{option})"
+        if arguments:
+            options = (
+                f', {key}="{x}"' for key, x in arguments.items() if x != "default"
+            )
+            yield f"  {target} = {wrapper}({target}{''.join(options)})"
 
 
 def _estimate_initial_cost(run: RunRecord) -> InitialCost:

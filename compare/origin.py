@@ -14,7 +14,7 @@ from .workspace import Workspace
 
 _LIBRARIES = ("flwr", "torch", "numpy")
 #: Files that change while people work, but that no app reads.
-_DOCUMENTS = (".md", ".rst", ".ipynb", ".log")
+_DOCUMENTS = (".md", ".rst", ".ipynb", ".log", ".tex")
 
 
 @dataclass
@@ -29,7 +29,8 @@ class Origin:
         The hash of each file in the app's folder, and of the modules that the runs have
         imported from elsewhere, except installed ones. The keys are absolute paths.
     written : list
-        The files that the app has written, which do not count.
+        The files that the app has written, and the redirected output of the commands,
+        which do not count.
     """
 
     folder: str
@@ -41,10 +42,13 @@ class Origin:
     def add_observations(self, workspace: Workspace) -> None:
         """Add the files that the runs so far have written or imported."""
         # Source code that changes during the runs has been edited.
-        written = (str(x) for x in workspace.written if x.suffix != ".py")
-        self.written = sorted({*self.written, *written})
+        self.add_written(str(x) for x in workspace.written if x.suffix != ".py")
         new = (path for path in workspace.imported if str(path) not in self.files)
         self.files |= _hash_files(new)
+
+    def add_written(self, paths: Iterable[str]) -> None:
+        """Add files that do not count."""
+        self.written = sorted({*self.written, *paths})
 
     def describe_change(self, now: Origin) -> str:
         """Say what differs in a later call; an empty text if its runs are the same."""
@@ -61,27 +65,13 @@ class Origin:
         return ""
 
     def _list_changed_files(self, now: Origin) -> list[str]:
-        """Return the inputs that were edited, removed, or added to a folder of inputs.
-
-        Other new files are taken for results, whose names often hold the date.
-        """
-        inputs = self.files.keys() - set(self.written)
+        """Return the files that were edited, removed or added, but not by the runs."""
+        inputs = (self.files.keys() | now.files.keys()) - {*self.written, *now.written}
         hashes = now.files | _hash_files(map(Path, inputs - now.files.keys()))
-        changed = {path for path in inputs if hashes.get(path) != self.files[path]}
-        folders = set(map(self._find_subfolder, inputs))
-        folders -= {"", *map(self._find_subfolder, self.written)}
-        added = now.files.keys() - self.files.keys()
-        return sorted(
-            changed | {x for x in added if self._find_subfolder(x) in folders}
-        )
+        return sorted(x for x in inputs if hashes.get(x) != self.files.get(x))
 
     def _owns(self, path: str) -> bool:
         return Path(path).is_relative_to(self.folder)
-
-    def _find_subfolder(self, path: str) -> str:
-        """Return the entry of the app's folder that contains a file, if any."""
-        parts = Path(path).relative_to(self.folder).parts if self._owns(path) else ()
-        return parts[0] if len(parts) > 1 else ""
 
 
 def describe_origin(
@@ -109,7 +99,8 @@ def describe_origin(
         for name, value in options.items()
     }
     files = _hash_files([*inputs, *scripts])
-    return Origin(str(workspace.folder), versions, hashes, files)
+    outputs = sorted(map(str, workspace.list_outputs()))
+    return Origin(str(workspace.folder), versions, hashes, files, outputs)
 
 
 def _is_clutter(path: Path) -> bool:

@@ -4,21 +4,30 @@ The report, ``logs`` and ``kept-runs`` belong to the latest call. A call that ca
 to them first moves them to a new folder ``earlier-N``.
 """
 
+import inspect
 import itertools
 import json
+import re
 import secrets
 import shutil
+import zlib
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fl_lowrank.compressors.plugins import BUILTIN_NAMES
+from fl_lowrank.compressors.registry import CLASSES
 from fl_lowrank.runtime.files import write_atomically
 
+from .equal_bytes.fitting import RowFit
 from .origin import Origin
 from .progress import show
 from .record import SOURCES, Call, RunRecord
 from .workspace import Workspace
 
+#: The figure of the main metric against the bytes of the uplink.
+SIZES_FIGURE = "uplink-bytes"
 _LOGS = "logs"
 _KEPT = "kept-runs"
 _SERIES = f"{_KEPT}/series.json"
@@ -28,6 +37,7 @@ _RESULTS = (
     "comparison.txt",
     "comparison.json",
     *(f"{source}-*.{suffix}" for source in SOURCES for suffix in ("png", "pdf")),
+    *(f"{SIZES_FIGURE}.{suffix}" for suffix in ("png", "pdf")),
     *_RUN_FILES,
 )
 #: What a missing, damaged or foreign file causes.
@@ -50,6 +60,10 @@ class Series:
         See `Comparison`.
     id : str
         Marks the runs, in case another command writes to the folder at the same time.
+    rows : list
+        The settings that the latest call has asked for, by `name_files`.
+    fits : dict
+        The values that ``--uplink-bytes`` has fitted, by `name_files`.
     """
 
     origin: Origin
@@ -58,12 +72,16 @@ class Series:
     plain_seconds: float = 0.0
     changed_files: list[str] = field(default_factory=list)
     id: str = field(default_factory=secrets.token_hex)
+    rows: list[str] = field(default_factory=list)
+    fits: dict[str, RowFit] = field(default_factory=dict)
 
 
 class OutFolder:
     """Opens a folder for runs of the given origin, and says what it keeps or moves."""
 
-    def __init__(self, path: Path, origin: Origin, seeds: int) -> None:
+    def __init__(
+        self, path: Path, origin: Origin, seeds: int, rows: Sequence[str]
+    ) -> None:
         self._path = path.resolve()
         self.logs = self._path / _LOGS
         self.own_folders = self.logs, self._path / _KEPT
@@ -71,7 +89,10 @@ class OutFolder:
         if series is None:
             change = "the folder has no runs that this version can reuse"
         elif not (change := series.origin.describe_change(origin)):
-            change = "this call has fewer seeds" if seeds < series.seeds else ""
+            if seeds < series.seeds:
+                change = "this call has fewer seeds"
+            elif not set(series.rows) <= set(rows):
+                change = "this call omits earlier settings"
         if change:
             earlier = _move_results(path)
             series = _restore_runs(path, origin)
@@ -79,9 +100,14 @@ class OutFolder:
                 outcome = "Writing a new report" if series else "Starting over"
                 show(f"{outcome}, since {change}. Moved the results to {earlier}.\n")
         self.series = series or Series(origin, seeds)
-        self.series.seeds = seeds
+        self.series.seeds, self.series.rows = seeds, list(rows)
+        self.series.origin.add_written(origin.written)
         for folder in self.own_folders:
             folder.mkdir(parents=True, exist_ok=True)
+        self.keep_series()
+
+    def keep_series(self) -> None:
+        """Store what the runs have in common."""
         self._write(_SERIES, asdict(self.series))
 
     def load_run(self, stem: str) -> RunRecord | None:
@@ -104,17 +130,33 @@ class OutFolder:
         """Store which files the runs have imported, written, and changed in place."""
         self.series.origin.add_observations(workspace)
         self.series.changed_files = changed_files
-        self._write(_SERIES, asdict(self.series))
+        self.keep_series()
 
     def keep_run(self, stem: str, record: RunRecord) -> None:
         """Store the series, and a run unless it has failed."""
-        self._write(_SERIES, asdict(self.series))
+        self.keep_series()
         if not record.error:
             content = {"series": self.series.id, "run": asdict(record)}
             self._write(f"{_KEPT}/{stem}.json", content)
 
     def _write(self, name: str, content: dict[str, Any]) -> None:
         write_atomically(self._path / name, [json.dumps(content).encode()])
+
+
+def name_files(name: str, settings: Mapping[str, str]) -> str:
+    """Return the start of the file names of a setting, which identifies its runs.
+
+    Another ``--import`` may give a compressor's name another meaning, so the files of
+    custom compressors count too. `Origin` notices when they are edited.
+    """
+    words = re.findall(r"\w+", " ".join(settings.values()).lower())
+    custom = sorted((CLASSES.keys() & words) - BUILTIN_NAMES)
+    files = [inspect.getfile(CLASSES[word]) for word in custom]
+    stem = re.sub(r"\W+", "-", name)[:40].strip("-")
+    if not settings:
+        return stem
+    identity = repr((name, sorted(settings.items()), files))
+    return f"{stem}-{zlib.crc32(identity.encode()):08x}"
 
 
 def is_result(path: Path) -> bool:
@@ -125,7 +167,8 @@ def is_result(path: Path) -> bool:
 def _read_series(folder: Path) -> Series | None:
     try:
         stored = json.loads((folder / _SERIES).read_bytes())
-        return Series(**stored | {"origin": Origin(**stored["origin"])})
+        fits = {key: RowFit(**fit) for key, fit in stored.get("fits", {}).items()}
+        return Series(**stored | {"origin": Origin(**stored["origin"]), "fits": fits})
     except _UNREADABLE:
         return None
 

@@ -15,20 +15,23 @@ from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
-from flwr.app import Context, Message
+from flwr.app import ArrayRecord, Context, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Result, Strategy
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients import overrides as client_overrides
+from fl_lowrank.clients.moment_exchange import pop_moments
 from fl_lowrank.flower.internals import ClientAppCallable, Mod
 from fl_lowrank.parsing.values import is_none, parse_path
+from fl_lowrank.research.moments import KEY as MOMENTS_KEY
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger, overrides
 from fl_lowrank.strategies.precision.uplink import Uplink
 from fl_lowrank.strategies.settings import Arguments
 
 from .client import PairedClients, is_added_by_mod
+from .equal_bytes.pilot import record_updates
 from .grid import PairedGrid
 from .patches import Patches
 from .record import AppError
@@ -60,10 +63,16 @@ class Pairing(Patches):
         The seed of the global random generators.
     folder : Path, optional
         Where the app's checkpoints and feedback state are written instead.
+    pilot_folder : Path, optional
+        Where the clients save their updates.
     """
 
     def __init__(
-        self, settings: Mapping[str, Any] | None, seed: int, folder: Path | None = None
+        self,
+        settings: Mapping[str, Any] | None,
+        seed: int,
+        folder: Path | None = None,
+        pilot_folder: Path | None = None,
     ) -> None:
         super().__init__()
         self.settings = settings
@@ -71,6 +80,7 @@ class Pairing(Patches):
         self.recorder = Recorder(is_compressed=settings is not None)
         self.record = self.recorder.record
         self._folder = folder
+        self._pilot_folder = pilot_folder
         self._mod = CompressionMod()
         import_module("fl_lowrank.clients.serving")  # before any message is timed
         self._ledgers: list[Ledger] = []
@@ -105,6 +115,8 @@ class Pairing(Patches):
             wrap_method = pair_legacy_api(self, self.recorder, self.wrap_strategy)
             server = replace(server, wrap_legacy_method=wrap_method)
         self.enter_context(client_overrides.activate(clients))
+        if self._pilot_folder:
+            self.enter_context(record_updates(self._pilot_folder))
         self.enter_context(overrides.activate(server))
         self.callback(self._complete_record)
         return self
@@ -184,6 +196,9 @@ class Pairing(Patches):
     ) -> Any:
         """Record the server's metrics at once, since an early stop has no `Result`."""
         with self.recorder.charge("app"):
+            for arrays in (*args, *kwargs.values()):
+                if isinstance(arrays, ArrayRecord):
+                    self.recorder.add_evaluated_model(x.data for x in arrays.values())
             metrics = evaluate(*args, **kwargs)
         if isinstance(metrics, Mapping) and args and isinstance(args[0], int):
             self.record.report("server", rounds_before + args[0], metrics)
@@ -193,6 +208,7 @@ class Pairing(Patches):
         """Override the settings of a wrapper, and keep it from the app's files."""
         if self.settings is None:
             self.record.own_settings = _describe_compressors(given)
+            self.record.omits_moments |= bool(given["moments"])
         own = given["uplink"]
         given = {**given, **(_PLAIN if self.settings is None else self.settings)}
         if is_none(given["uplink"], empty=False):
@@ -227,11 +243,13 @@ class Pairing(Patches):
             # Its ``initial_arrays`` may build a model, but only with compression.
             received_type = message.metadata.message_type
             call_next = partial(_call_with_new_seed, call_next, received_type)
+            if self.settings is None:
+                call_next = partial(_call_without_moments, call_next)
         with self.recorder.charge("mod"):
             return answer(message, context, self.recorder.charge("app")(call_next))
 
     def _complete_record(self) -> None:
-        self.recorder.switch_account("app")
+        self.recorder.finish()
         restarts = self._num_starts > max(self.record.num_federations, 1)
         self.record.has_own_loop = restarts or not self._has_strategy
         self.record.has_wrapper = bool(self._ledgers)
@@ -258,6 +276,17 @@ def _call_with_new_seed(
             return app(message, context)
     with seed_temporarily(entropy.getrandbits(31)):
         return app(message, context)
+
+
+def _call_without_moments(
+    app: ClientAppCallable, message: Message, context: Context
+) -> Message:
+    """Drop the moments that only a mod would exchange, since Flower rejects them."""
+    is_own_exchange = MOMENTS_KEY in message.content
+    reply = app(message, context)
+    if not is_own_exchange:
+        pop_moments(reply)
+    return reply
 
 
 def _refuse_decentralised(strategy: object) -> None:

@@ -8,6 +8,7 @@ from .direction import is_training_metric
 from .evidence import Evidence
 
 _MAX_NAMES = 10
+CONSTANT_MODEL = "the global model never changes with plain Flower"
 
 
 def format_count(number: int, noun: str) -> str:
@@ -52,7 +53,7 @@ def describe_difference(found: Evidence, metrics: Collection[str]) -> str:
     name, unit = name_metric(found.metric, metrics), found.unit
     if math.isnan(found.difference):
         return f"{name} is not finite"
-    if abs(found.difference) <= 1e-12 * found.scale:  # the rounding of a mean
+    if found.is_negligible(found.difference) and not found.matters:
         if found.has_improved:
             return f"{name} is the same"
         return f"{name} ends at {unit.format_value(found.value)} in both runs"
@@ -71,7 +72,9 @@ def describe_certainty(found: Evidence) -> str:
         return ", far beyond the noise"
     if found.margin is None:
         return ""
-    if found.margin <= 1e-6 * abs(found.difference):  # only rounding
+    if found.margin <= 1e-6 * abs(found.difference) or found.is_negligible(
+        found.margin
+    ):
         return " with every seed"
     side = "beyond" if abs(found.difference) > found.margin else "within"
     return f", {side} the noise (±{found.unit.format_amount(found.margin)})"

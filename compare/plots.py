@@ -5,22 +5,40 @@ from pathlib import Path
 
 import numpy as np
 
+from fl_lowrank.defaults import AUTO
 from fl_lowrank.runtime import extras
 
-from .drawing import BASELINE_COLOR, DEFAULT_COLOR, Curve, Panel, draw_panels
+from .drawing import (
+    BASELINE_COLOR,
+    DEFAULT_COLOR,
+    Curve,
+    Panel,
+    assign_colors,
+    draw_panels,
+)
+from .equal_bytes.figure import write_sizes_figure
 from .figure_text import describe_seeds
 from .measurements import Measurements
+from .out_folder import SIZES_FIGURE
+from .paper import list_paper_rows
 from .phrases import format_count
 from .record import CONTROL, PLAIN
 
 _MAX_NAME = 60
-_COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR}
+_COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR, AUTO: DEFAULT_COLOR}
 
 
 def draw_metrics(results: Measurements, folder: Path) -> None:
-    """Write a plot of each metric that is not constant, as PNG and as PDF."""
+    """Plot each metric that is not constant, and the main one against the uplink."""
     extras.load("matplotlib", "plots", "Plotting")
     task = _describe_task(results)
+    methods = {name: name for name in (*results.runs, CONTROL)}
+    methods |= {name: x.method for name, x in results.fits.items() if name in methods}
+    by_method = assign_colors(methods.values(), _COLORS)
+    colors = {name: by_method[method] for name, method in methods.items()}
+    paper = list_paper_rows(results)
+    if paper.metrics and any(row.message_bytes for row in paper.rows[1:]):
+        write_sizes_figure(folder / f"{SIZES_FIGURE}.png", paper, colors)
     taken: set[str] = set()
     constant = results.list_constant_metrics()
     for number, metric in enumerate(results.runs[PLAIN][0].curves):
@@ -36,7 +54,7 @@ def draw_metrics(results: Measurements, folder: Path) -> None:
             panels,
             size=(5.0, 3.8),
             nested=True,
-            colors=_COLORS,
+            colors=colors,
             task=task,
             with_pdf=True,
         )

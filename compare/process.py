@@ -15,16 +15,16 @@ from pathlib import Path
 import psutil
 
 from fl_lowrank.clients.storage.base import VARIABLE
+from fl_lowrank.compressors import plugins
 from fl_lowrank.runtime.system import kill_process_group
 
 from . import guard
-from .app import App
 from .connection import WAITING
 from .job import Job
 from .progress import Progress
 from .record import RunRecord
 from .scripts import Scripts
-from .server_process import AFTER_LAST_ROUND, ServerProcess
+from .server_process import AFTER_LAST_ROUND
 from .workspace import Relocation, Workspace
 
 _CHILD = "from fl_lowrank.compare.child import serve_job; serve_job()"
@@ -123,13 +123,6 @@ def run_job(
     return record
 
 
-def run_here(job: Job, folder: Path) -> RunRecord:
-    """Run a job without a copy or new processes, which saves tests their imports."""
-    assert isinstance(job.app, App), "scripts need their own processes"
-    relocation = Relocation(job.app.folder, job.app.folder)
-    return ServerProcess(job, folder, relocation).run_with_clients(job.app)
-
-
 def _read_imports(folder: Path) -> list[Path]:
     """Return the modules that the processes of a run have listed when they ended."""
     lists = (pickle.loads(path.read_bytes()) for path in folder.glob("*.imports"))
@@ -146,9 +139,12 @@ def _prepare_folder(folder: Path, job: Job, relocation: Relocation) -> dict[str,
     moved = [str(startup), str(relocation.copy), *map(relocation.move, paths)]
     (folder / "job").write_bytes(pickle.dumps((job, relocation, moved, os.getpid())))
     (folder / "status").write_text("starting")
+    modules = os.environ.get(plugins.MODULES, "").split(",")
     return {
         **_SLEEPING_THREADS,
         **os.environ,
+        # The app may import the same files from its copy.
+        plugins.MODULES: ",".join(map(relocation.move, modules)),
         guard.RUN_VARIABLE: str(folder),
         VARIABLE: str(folder / "clients"),
         "FLWR_TELEMETRY_ENABLED": "0",

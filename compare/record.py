@@ -1,7 +1,7 @@
 """What is observed in one run of an app."""
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from numbers import Real
@@ -30,7 +30,8 @@ class Call:
     ``seconds`` is the CPU time of the client's compression, and ``weight`` its number
     of examples. ``kind`` is the message type, or ``"registration"``. ``duration`` is
     the time in seconds that the client's app has taken. ``overhead`` estimates the
-    bytes that Flower adds to both messages in a deployment.
+    bytes that Flower adds to both messages in a deployment. ``array_bytes`` is the part
+    of ``bytes_up`` that the reply's arrays take.
     """
 
     round: int
@@ -44,6 +45,7 @@ class Call:
     failure: str = ""
     duration: float = 0.0
     overhead: int = _USUAL_OVERHEAD
+    array_bytes: int = 0
 
     @property
     def key(self) -> tuple[int, int, str]:
@@ -97,6 +99,10 @@ class RunRecord:
         Whether ``"auto"`` has meant ``f16()``; only in the records of release 0.14.
     auto_is_lossless : bool
         Whether ``"auto"`` was lossless, as for a small model in float64.
+    is_model_constant : bool
+        Whether the app has a global model that training has never changed.
+    omits_moments : bool
+        Whether a plain run has turned off the app's exchange of optimizer moments.
     """
 
     calls: list[Call] = field(default_factory=list, repr=False)
@@ -120,6 +126,8 @@ class RunRecord:
     late_error: str = ""
     auto_is_f16: bool = False
     auto_is_lossless: bool = False
+    is_model_constant: bool = False
+    omits_moments: bool = False
 
     @property
     def num_rounds(self) -> int:
@@ -130,6 +138,12 @@ class RunRecord:
     def failures(self) -> list[str]:
         """The reason of each reply that reports an error."""
         return [call.failure for call in self.calls if call.failure]
+
+    @property
+    def update_sizes(self) -> list[int]:
+        """The bytes of the arrays in each training reply that has any."""
+        calls = (call for call in self.calls if call.kind.startswith("train"))
+        return [call.array_bytes for call in calls if call.array_bytes]
 
     @cached_property
     def curves(self) -> dict[str, dict[int, float]]:
@@ -174,6 +188,12 @@ class RunRecord:
         """Return the round, client and type of each message of the app."""
         calls = (call for call in self.calls if call.kind != "registration")
         return {call.key for call in calls}
+
+
+def compute_message_bytes(runs: Iterable[RunRecord]) -> float:
+    """Return the bytes of a client's mean update in some runs; 0 for none."""
+    sizes = [size for run in runs for size in run.update_sizes]
+    return sum(sizes) / len(sizes) if sizes else 0.0
 
 
 def select_numbers(source: str, metrics: Mapping[str, Any]) -> dict[str, float]:

@@ -1,9 +1,9 @@
 """`Recorder`: reads rounds, metrics and CPU times from a running app."""
 
+import math
 import re
 import time
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,6 +12,7 @@ from flwr.app import Message
 from fl_lowrank.legacy.masked import STAGE_RECORD
 from fl_lowrank.wire.requests import HELLO, REFUSAL_KEY, REQUEST_KEY, Request
 
+from .model_watch import Fingerprint, ModelWatch, list_arrays, take_fingerprints
 from .record import Call, RunRecord, select_numbers
 
 _WEIGHTS = ("num_examples", "num-examples")
@@ -34,15 +35,19 @@ class Recorder:
         Whether the run has compression, so that a deployment would coalesce messages.
     has_ended : bool
         Whether a strategy or federation has finished, and nothing was sent since.
+    last_round : float
+        The round after which the app is ended, as by ``sys.exit()``.
     """
 
     def __init__(self, *, is_compressed: bool = False) -> None:
         self.is_compressed = is_compressed
         self.has_ended = False
+        self.last_round = math.inf
         self.record = RunRecord(seconds={"app": 0.0, "mod": 0.0, "server": 0.0})
         self.on_status: Callable[[str], object] = lambda status: None
         self._first_attempts: dict[int, Call] = {}
         self._round_label: object = None
+        self._model = ModelWatch()
         self._account = "app"
         self._since = time.process_time()
 
@@ -66,16 +71,38 @@ class Recorder:
 
     def end_round(self) -> None:
         """Let the next training message begin a round, whichever number it has."""
+        if self.record.num_rounds >= self.last_round:
+            raise SystemExit  # which no app mistakes for a client's failure
         self._round_label = None
         self._first_attempts.clear()
 
-    def add_checksum(self, message: Message) -> None:
+    def add_request_arrays(self, request: Message, call: Call) -> None:
+        """Note the arrays of a request."""
+        is_aggregated = call.round > 1 or not call.kind.startswith("train")
+        self._model.add_model(self._add_checksum(request), is_aggregated=is_aggregated)
+
+    def add_reply_arrays(self, reply: Message, call: Call) -> None:
+        """Note the arrays of a reply."""
+        arrays = self._add_checksum(reply)
+        if call.kind.startswith("train"):
+            self._model.add_training_reply(arrays)
+
+    def add_evaluated_model(self, arrays: Iterable[bytes]) -> None:
+        """Note a model that the server evaluates, since it may never send that one."""
+        self._model.add_model(take_fingerprints(arrays), is_aggregated=True)
+
+    def finish(self) -> None:
+        """Complete the record."""
+        self.switch_account("app")
+        if not self.is_compressed:
+            self.record.is_model_constant = self._model.is_constant
+
+    def _add_checksum(self, message: Message) -> list[Fingerprint]:
         """Add a message's arrays to the checksum, in which their order is ignored."""
-        if message.has_error():
-            return
         with self.charge("app"):
-            for arrays in message.content.array_records.values():
-                self.record.checksum += sum(zlib.crc32(x.data) for x in arrays.values())
+            arrays = take_fingerprints(list_arrays(message))
+        self.record.checksum += sum(checksum for _, checksum in arrays)
+        return arrays
 
     def add_call(self, message: Message, client: int, exchange: int) -> Call:
         """Record a request. The first one ends the app's preparations."""

@@ -1,25 +1,34 @@
 """`Schedule`: chooses the runs of a comparison, and starts them one by one."""
 
-import re
 import time
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 from fl_lowrank.errors import SettingError
 
 from .app import App
 from .comparison import Comparison
+from .equal_bytes.fitting import NOTHING_FITTED, RowFitter
+from .equal_bytes.pilot import NUM_ROUNDS, UPLINK, Pilot, open_storage, read_pilot
 from .job import Job
 from .missed_paths import find_missed_path
-from .out_folder import OutFolder
+from .out_folder import OutFolder, name_files
 from .pairing import DEFAULTS
 from .phrases import format_count
 from .process import run_job
 from .progress import Progress, show, show_time_left
-from .record import CONTROL, PLAIN, AppError, RunRecord
+from .record import CONTROL, PLAIN, AppError, RunRecord, compute_message_bytes
 from .scripts import Scripts
+from .sized_rows import SizedRows
 from .workspace import Workspace
 
+#: The name and the seed of a run.
+type Step = tuple[str, int]
+
+_PILOT = "pilot"
 _REPETITION = f"{PLAIN} again"
 _CONTROL_SETTINGS = {"uplink": "f16()", "downlink": None}
 _FROM_CURRENT_FOLDER = (
@@ -30,7 +39,10 @@ _FROM_CURRENT_FOLDER = (
 
 @dataclass
 class Schedule:
-    """Adds runs to a comparison. The first one shows what the app lacks to compress."""
+    """Adds runs to a comparison. The first one shows what the app lacks to compress.
+
+    The comparison starts with the settings that need no fit.
+    """
 
     comparison: Comparison
     app: App | Scripts
@@ -38,59 +50,109 @@ class Schedule:
     out: OutFolder | None
     seeds: int
     control: bool
+    sized: SizedRows
+    _fixed: dict[str, dict[str, str]] = field(default_factory=dict)
+    _records: dict[Step, RunRecord] = field(default_factory=dict)
+    _plain_seconds: float = 0.0
 
     def run_all(self) -> None:
         """Load the runs that are kept, and run the others."""
         comparison = self.comparison
-        kept = self._load(1, PLAIN, 0)
-        plain, seconds = self._resume(kept) if kept else self._run_first()
-        comparison.runs[PLAIN] = [plain]
+        self._fixed = comparison.settings
+        if self.out:
+            self.sized.fits = self.out.series.fits
+        kept = self._load(PLAIN, 0)
+        plain, self._plain_seconds = self._resume(kept) if kept else self._run_first()
+        self._add(PLAIN, 0, plain)
         comparison.num_clients = plain.num_clients
         comparison.match_tolerances()  # report an unknown metric now
         for metric in comparison.directions:
             comparison.match_metrics(metric, "direction")
-        tried = [DEFAULTS | arguments for arguments in comparison.settings.values()]
+        tried = [DEFAULTS | arguments for arguments in self._fixed.values()]
         if plain.own_settings and plain.own_settings not in tried:
-            comparison.settings = {"your settings": {}} | comparison.settings
-        if not comparison.settings:
-            raise SettingError("expected a preset or a spec string to try, found none")
-        steps = list(enumerate(self._list_steps(), 1))[1:]
-        records = [self._load(number, *step) for number, step in steps]
-        missing = sum(record is None for record in records)
-        if kept:
-            count = format_count(1 + len(steps) - missing, "finished run")
-            show(f"Reusing {count}.\n")
-        if missing:
-            show_time_left(missing, seconds)
-        for (number, (name, seed)), record in zip(steps, records, strict=True):
-            if record is None:
-                record = self._run(number, name, self._create_job(name, seed, plain))
-                self._keep(number, name, seed, record)
-            if name == CONTROL:
-                comparison.control_runs.append(record)
-            elif name == _REPETITION:
-                comparison.repetition = record
-            else:
-                comparison.runs.setdefault(name, []).append(record)
+            self._fixed = {"your settings": {}} | self._fixed
+        num_updates = sum(call.kind.startswith("train") for call in plain.calls)
+        with open_storage() as storage:
+            fitter = RowFitter(
+                cache(partial(self._run_pilot, storage)),
+                lambda: num_updates / plain.num_clients,
+                lambda text: show(f"{text}\n"),
+            )
+            self.sized.fit(fitter, comparison.runs)
+            self._run_missing(num_reused=int(kept is not None))
+            while self.sized.fit(fitter, comparison.runs) or self.sized.correct(
+                fitter, comparison.runs, self._keep_fits
+            ):
+                self._run_missing()
+        self._update_comparison()
 
-    def _list_steps(self) -> list[tuple[str, int]]:
-        """Return the name and seed of each run. More seeds only add to the end."""
+    def _run_missing(self, num_reused: int = 0) -> None:
+        """Load or run each step of the present settings that has no record yet."""
+        self._keep_fits()
+        self._update_comparison()
+        if not self.comparison.settings:
+            empty = "expected a preset or a spec string to try, found none"
+            raise SettingError(NOTHING_FITTED if self.sized.uplinks else empty)
+        steps = [step for step in self._list_steps() if step not in self._records]
+        records = [self._load(*step) for step in steps]
+        missing = records.count(None)
+        if num_reused := num_reused + len(steps) - missing:
+            show(f"Reusing {format_count(num_reused, 'finished run')}.\n")
+        if missing:
+            show_time_left(missing, self._plain_seconds)
+        for (name, seed), record in zip(steps, records, strict=True):
+            if record is None:
+                given = self._get_settings(name)
+                record = self._run(name, self._create_job(name, given, seed))
+                self._keep(name, seed, record)
+            self._add(name, seed, record)
+
+    def _add(self, name: str, seed: int, record: RunRecord) -> None:
+        self._records[name, seed] = record
+        self._update_comparison()
+
+    def _update_comparison(self) -> None:
+        """Give the comparison the present settings, and their finished runs."""
+        comparison = self.comparison
+        comparison.settings = self._fixed | self.sized.list_settings()
+        comparison.fits = self.sized.name_fits()
+
+        def list_runs(name: str) -> list[RunRecord]:
+            records = (self._records.get((name, seed)) for seed in range(self.seeds))
+            return list(filter(None, records))
+
+        names = PLAIN, *comparison.settings
+        comparison.runs = {name: runs for name in names if (runs := list_runs(name))}
+        comparison.control_runs = list_runs(CONTROL)
+        comparison.repetition = self._records.get((_REPETITION, 0))
+
+    def _list_steps(self) -> list[Step]:
+        """Return all runs, seed by seed, so that Ctrl-C leaves each setting."""
         names = [PLAIN, *self.comparison.settings, *([CONTROL] if self.control else [])]
         steps = [(name, seed) for seed in range(self.seeds) for name in names]
         steps.insert(len(names), (_REPETITION, 0))
         return steps
 
+    def _run_pilot(self, storage: Path) -> Pilot:
+        rounds = min(NUM_ROUNDS, self._records[PLAIN, 0].num_rounds)
+        show(f"Running a pilot of {format_count(rounds, 'round')}, to fit the sizes.\n")
+        job = self._create_job(_PILOT, {"uplink": UPLINK, "downlink": None}, 0)
+        record = self._run(_PILOT, replace(job, pilot_folder=storage))
+        if record.error:
+            raise AppError(f"the pilot run with {UPLINK} fails:\n{record.error}")
+        return read_pilot(storage, compute_message_bytes([record]))
+
     def _run_first(self) -> tuple[RunRecord, float]:
         """Return the first plain run and its duration; find the folder to start in."""
         app, current = self.app, Path.cwd()
         begin = time.monotonic()
-        plain = self._run(1, PLAIN, Job(app, None, 0))
+        plain = self._run(PLAIN, Job(app, None, 0))
         missed = isinstance(app, App) and find_missed_path(app, plain, current)
         if missed:
             show(_FROM_CURRENT_FOLDER.format(missed))
             self.workspace.start_in(current)
             begin = time.monotonic()
-            first, plain = plain, self._run(1, PLAIN, Job(app, None, 0))
+            first, plain = plain, self._run(PLAIN, Job(app, None, 0))
             last_line = first.error.rpartition("\n")[2]
             if plain.error and last_line not in plain.error:  # either may be the cause
                 plain.error += f"\nIn the app's own folder, the error was: {last_line}"
@@ -100,7 +162,7 @@ class Schedule:
         if self.out:
             self.out.series.start = str(current) if missed else ""
             self.out.series.plain_seconds = seconds
-        self._keep(1, PLAIN, 0, plain)
+        self._keep(PLAIN, 0, plain)
         return plain, seconds
 
     def _resume(self, plain: RunRecord) -> tuple[RunRecord, float]:
@@ -112,18 +174,27 @@ class Schedule:
         self.comparison.changed_files = series.changed_files
         return plain, series.plain_seconds
 
-    def _create_job(self, name: str, seed: int, plain: RunRecord) -> Job:
+    def _get_settings(self, name: str) -> Mapping[str, Any]:
+        if name == CONTROL:
+            return _CONTROL_SETTINGS
+        return self.comparison.settings.get(name, {})
+
+    def _create_job(self, name: str, given: Mapping[str, Any], seed: int) -> Job:
         if name in (PLAIN, _REPETITION):
             return Job(self.app, None, seed)
-        given = _CONTROL_SETTINGS if name == CONTROL else self.comparison.settings[name]
+        plain = self._records[PLAIN, 0]
         settings = {**(given and DEFAULTS), **given, "seed": seed}
         wraps_loop = plain.has_own_loop and not plain.own_settings
         failures = plain.caught_exception, plain.late_error
         return Job(self.app, settings, seed, not plain.has_mod, wraps_loop, *failures)
 
-    def _run(self, number: int, name: str, job: Job) -> RunRecord:
-        title = f"Run {number} of {len(self._list_steps())}, {name}, seed {job.seed}: "
-        stem = _name_run(number, name, job.seed)
+    def _run(self, name: str, job: Job) -> RunRecord:
+        steps, title = self._list_steps(), "Pilot: "
+        if name != _PILOT:
+            number = steps.index((name, job.seed)) + 1
+            total = "" if self.sized.has_open_rows else f" of {len(steps)}"
+            title = f"Run {number}{total}, {name}, seed {job.seed}: "
+        stem = self._name_run(name, job.seed)
         log = self.out.logs / f"{stem}.log" if self.out else None
         try:
             with Progress(title) as progress:
@@ -139,14 +210,18 @@ class Schedule:
         progress.finish(has_failed=bool(record.error))
         return record
 
-    def _load(self, number: int, name: str, seed: int) -> RunRecord | None:
-        return self.out.load_run(_name_run(number, name, seed)) if self.out else None
+    def _load(self, name: str, seed: int) -> RunRecord | None:
+        return self.out.load_run(self._name_run(name, seed)) if self.out else None
 
-    def _keep(self, number: int, name: str, seed: int, record: RunRecord) -> None:
+    def _keep(self, name: str, seed: int, record: RunRecord) -> None:
         if self.out:
-            self.out.keep_run(_name_run(number, name, seed), record)
+            self.out.keep_run(self._name_run(name, seed), record)
 
+    def _keep_fits(self) -> None:
+        if self.out:
+            self.out.keep_series()
 
-def _name_run(number: int, name: str, seed: int) -> str:
-    """Return the stem of a run's files."""
-    return re.sub(r"\W+", "-", f"{number} {name:.40} seed {seed}")
+    def _name_run(self, name: str, seed: int) -> str:
+        """Return the stem of a run's files."""
+        settings = self.comparison.settings.get(name, {})
+        return f"{name_files(name, settings)}-seed-{seed}"

@@ -18,6 +18,7 @@ from .app import App, pickle_object
 from .client import Clients
 from .client_process import Surroundings
 from .connection import RemoteClients
+from .equal_bytes.pilot import NUM_ROUNDS
 from .failures import (
     describe_error,
     explain_failure,
@@ -45,9 +46,11 @@ class ServerProcess:
         self._job = job
         self._folder = folder
         self._relocation = relocation
-        self._pairing = Pairing(job.settings, job.seed, folder)
+        self._pairing = Pairing(job.settings, job.seed, folder, job.pilot_folder)
         self._recorder = self._pairing.recorder
         self._record = self._pairing.record
+        if job.pilot_folder:
+            self._recorder.last_round = NUM_ROUNDS
         self._recorder.on_status = (folder / "status").write_text
 
     def run(self) -> RunRecord:
@@ -125,7 +128,6 @@ class ServerProcess:
         self._record.num_clients = num_clients
         self._record.num_federations += 1
         grid = PairedGrid(clients, num_clients, self._recorder, **options)
-        grid.on_request = grid.on_reply = self._recorder.add_checksum
         gc.freeze()  # collections over all modules would distort the CPU times
         try:
             yield grid

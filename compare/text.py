@@ -6,13 +6,26 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from fl_lowrank.strategies.reporting.formatting import format_size
 
 from .direction import find_direction
-from .effect import Effect, compute_mean, count_last_rounds, is_before_training
+from .effect import (
+    Effect,
+    compute_mean,
+    count_last_rounds,
+    count_lost_replies,
+    is_before_training,
+)
+from .equal_bytes.fitting import describe_downlinks
 from .evidence import compute_margin, weigh_metric
 from .findings import collect_findings
 from .layout import format_table, wrap_text
 from .measurements import Measurements
 from .next_steps import list_next_steps
-from .phrases import describe_saving, format_count, join_names
+from .phrases import (
+    CONSTANT_MODEL,
+    capitalize,
+    describe_saving,
+    format_count,
+    join_names,
+)
 from .record import CONTROL, PLAIN
 from .units import choose_unit
 from .verdict import judge_setting, list_violations
@@ -106,6 +119,9 @@ def _list_rows(
             )
             yield ["  worst client", "", *cells]
     yield format_traffic("uplink", lambda x: (x.bytes_up, x.ratio_up))
+    if comparison.fits:
+        sizes = (round(comparison.measure_message(name)) for name in effects)
+        yield ["  mean message", *map(format_size, sizes)]
     yield format_traffic("downlink", lambda x: (x.bytes_down, x.ratio_down))
     yield format_traffic("total", lambda x: (x.bytes_up + x.bytes_down, x.ratio))
     rounds = format_count(count_last_rounds(run), "round")
@@ -164,8 +180,49 @@ def list_alerts(comparison: Measurements) -> Iterator[str]:
             f"{len(failures)} of {total} replies failed with plain Flower, so the "
             f"table may not show the app as intended. The first: {failures[0]:.500}"
         )
+    if comparison.is_model_constant:
+        yield f"{capitalize(CONSTANT_MODEL)}, so the table says nothing about quality."
     if comparison.changed_files:
         yield describe_changes(comparison.changed_files)
+
+
+def describe_sizes(comparison: Measurements) -> Iterator[str]:
+    """Name the rows that miss their size, the sizes without a row, and the downlink."""
+    effects, downlinks = comparison.effects, []
+    for name, fit in comparison.fits.items():
+        if fit.failure:
+            yield fit.failure
+        elif name in effects:
+            yield from fit.describe_miss(name, comparison.measure_message(name))
+            downlinks.append((fit.target, effects[name].bytes_down))
+    yield from describe_downlinks(downlinks)
+
+
+def list_caveats(comparison: Measurements) -> Iterator[str]:
+    """Yield what the readers of a paper's table must know, and the table omits."""
+    yield from list_alerts(comparison)
+    yield from _describe_interruption(comparison)
+    yield from describe_sizes(comparison)
+    yield from _describe_moments(comparison)
+    for name in comparison.runs:
+        if lost := count_lost_replies(comparison.list_pairs(name)):
+            yield f"{name} loses {lost} of the replies that plain Flower gets."
+    yield from list_violations(comparison)
+
+
+def _describe_moments(comparison: Measurements) -> Iterator[str]:
+    if comparison.runs[PLAIN][0].omits_moments:
+        yield (
+            "Only the compressed runs exchange the optimizer's moments, so their "
+            "differences and their bytes include that exchange."
+        )
+
+
+def _describe_interruption(comparison: Measurements) -> Iterator[str]:
+    if comparison.is_interrupted:
+        effects = comparison.effects
+        counts = ", ".join(f"{name} {x.num_seeds}" for name, x in effects.items())
+        yield f"Interrupted. Finished runs: {counts}."
 
 
 def describe_changes(files: list[str]) -> str:
@@ -180,9 +237,7 @@ def describe_changes(files: list[str]) -> str:
 def list_notes(comparison: Measurements) -> Iterator[str]:
     """Yield what a reader must know to judge the table."""
     effects = comparison.effects
-    if comparison.is_interrupted:
-        counts = ", ".join(f"{name} {x.num_seeds}" for name, x in effects.items())
-        yield f"Interrupted. Finished runs: {counts}."
+    yield from _describe_interruption(comparison)
     if not (metrics := effects[PLAIN].metrics):
         yield (
             "The effect on quality is unknown: neither the replies nor a strategy hold "
@@ -205,6 +260,8 @@ def list_notes(comparison: Measurements) -> Iterator[str]:
         yield f"The {CONTROL} failed: {error.splitlines()[-1]:.500}"
     elif comparison.control_runs and metrics:
         yield f"The {CONTROL} only rounds the updates to 16 bits."
+    yield from describe_sizes(comparison)
+    yield from _describe_moments(comparison)
     yield from _describe_rounds(comparison, _select_rows(comparison, effects))
     if constant := comparison.list_constant_metrics():
         yield f"Left out as constant: {join_names(constant)}."

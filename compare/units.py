@@ -13,6 +13,8 @@ _POINTS = " points"
 _ROUNDING = 1e-6
 #: A change by this many times the value is not given in percent.
 _MAX_RATIO = 10
+#: Points or percent far below the last digit of a printed value, which is 0.01.
+_NEGLIGIBLE = 1e-3
 
 
 @dataclass(frozen=True)
@@ -22,9 +24,18 @@ class Unit:
     factor: float = 1.0
     suffix: str = ""
 
+    @property
+    def is_of_score(self) -> bool:
+        """Whether values are percentages, and their changes are points."""
+        return self.suffix == _POINTS
+
+    def is_negligible(self, amount: float) -> bool:
+        """Return whether a change is far below the precision of the printed values."""
+        return bool(self.suffix) and abs(amount) * self.factor < _NEGLIGIBLE
+
     def format_value(self, value: float) -> str:
         """Format a value with about four digits; a score as a percentage."""
-        if self.suffix == _POINTS and math.isfinite(value):
+        if self.is_of_score and math.isfinite(value):
             return f"{value * self.factor:.2f}%"
         if not value or not math.isfinite(value):
             return f"{value:g}"
@@ -41,6 +52,10 @@ class Unit:
 
     def format_difference(self, difference: float, margin: float | None = None) -> str:
         """Format a change with its sign, as in "-0.3 ± 0.4 points"."""
+        if self.is_negligible(difference):
+            difference = 0.0
+        if margin is not None and self.is_negligible(margin):
+            margin = 0.0
         text = ("-" if difference < 0 else "+") + self._format_number(abs(difference))
         if margin is not None:
             text += f" ± {self._format_number(margin)}"

@@ -13,6 +13,7 @@ from .findings import MAX_SEEDS, Findings, collect_findings
 from .measurements import Measurements
 from .next_steps import suggest_alternative
 from .phrases import (
+    CONSTANT_MODEL,
     capitalize,
     describe_certainty,
     describe_difference,
@@ -29,6 +30,10 @@ _FIRST_SEEDS = 3
 _NO_PROGRESS = (
     "Plain Flower itself improves no metric beyond the noise, so the quality cannot be "
     "judged; train and evaluate for more rounds."
+)
+_NO_VERDICT = (
+    f"the setting cannot be judged, since {CONSTANT_MODEL}; check that the clients "
+    "train, and that the strategy aggregates their replies."
 )
 _FIXED_SEED = (
     "This counts as one run; to measure the noise, remove the app's fixed seeds, such "
@@ -57,7 +62,8 @@ class Verdict:
         last, with every seed, beyond twice the scatter of the curves.
     ``"undecided"``
         Neither is shown. Or the quality cannot be judged, because metrics are missing,
-        runs affect each other's files, or a script starts several federations.
+        runs affect each other's files, a script starts several federations, or plain
+        Flower's global model never changes.
     ``"failed"``
         A run of the setting has ended with an error. A script may stop early by an
         exception that it catches itself, if plain Flower also ends that way or the
@@ -79,6 +85,8 @@ def judge_setting(results: Measurements, name: str) -> Verdict:
     findings = collect_findings(results, name)
     if findings is None:
         return Verdict("failed", f"{name} failed, so its effect is unknown.")
+    if results.is_model_constant:
+        return Verdict("undecided", f"{name}: {_NO_VERDICT}")
     effect = results.effects[name]
     saving = describe_saving(effect.ratio)
     has_noise = effect.num_seeds > 1 and not results.has_fixed_seed
@@ -123,6 +131,9 @@ def list_violations(results: Measurements) -> Iterator[str]:
     for name in results.runs:
         pairs = results.list_pairs(name)
         if name == PLAIN or not (pairs and limits):
+            continue
+        if results.is_model_constant:
+            yield f"{name} passes no tolerance, since {CONSTANT_MODEL}."
             continue
         if lost := count_lost_replies(pairs):
             yield f"{name} {_describe_lost_replies(lost)}, so it passes no tolerance."
@@ -196,7 +207,9 @@ def _describe_doubt(findings: Findings) -> Iterator[str]:
     for settled in findings.list_settled()[:1]:
         name = name_metric(settled.metric, findings.metrics)
         amount = settled.unit.format_amount(settled.possible_loss)
-        bound = f"at most {amount} worse" if settled.possible_loss else "no worse"
+        bound = f"at most {amount} worse"
+        if settled.is_negligible(settled.possible_loss):
+            bound = "no worse"
         yield f"Judged by {name} alone, the question is already settled: it is {bound}."
 
 
@@ -222,7 +235,8 @@ def _describe_violation(found: Evidence, limit: float) -> str:
     excess = f"exceeds the tolerance of {unit.format_amount(limit)}."
     if math.isnan(found.difference):
         return f"{found.metric} is not finite, which {excess}"
-    difference = unit.format_difference(found.difference)
+    sign = "-" if found.difference < 0 else "+"
+    difference = sign + unit.format_amount(abs(found.difference))  # however small
     return f"{found.metric} differs by {difference}, which {excess} " + _describe_noise(
         found
     )

@@ -142,6 +142,10 @@ class Workspace:
         files = (path for path, status in self._states.items() if status)
         return [path for path in files if not _is_own_output(path)]
 
+    def list_outputs(self) -> list[Path]:
+        """Return the folder's files to which this process's output is redirected."""
+        return list(filter(_is_own_output, self._states))
+
     def check_neighbors(self, scratch: Path) -> None:
         """Note what a run has changed next to the folder, while its copy exists."""
         self._changed_neighbors |= self._neighbors.find_changes(scratch)

@@ -79,13 +79,7 @@ def parse_limit(name: str, value: object) -> int:
     if value is None:
         return 0
     expected = f"{name}: expected bytes per round, such as 20000 or '20kB'"
-    try:
-        limit = _parse_size(unquoted(normalize_characters(str(value))).strip())
-    except _BitsOrBytes:
-        msg = f"{expected}, found {value!r:.50}; b may mean bits, so write B for bytes"
-        raise SettingError(msg) from None
-    except ValueError:
-        raise SettingError(f"{expected}, found {value!r:.50}") from None
+    limit = parse_size(value, expected)
     if limit < MIN_LIMIT:
         msg = (
             f"{expected}, found {value!r:.50}; a message needs at least {MIN_LIMIT} "
@@ -93,6 +87,17 @@ def parse_limit(name: str, value: object) -> int:
         )
         raise SettingError(msg)
     return min(limit, MAX_LIMIT)
+
+
+def parse_size(value: object, expected: str) -> int:
+    """Parse a number of bytes, or raise a `SettingError` that says `expected`."""
+    try:
+        return _parse_size(unquoted(normalize_characters(str(value))).strip())
+    except _BitsOrBytes:
+        msg = f"{expected}, found {value!r:.50}; b may mean bits, so write B for bytes"
+        raise SettingError(msg) from None
+    except ValueError:
+        raise SettingError(f"{expected}, found {value!r:.50}") from None
 
 
 class _BitsOrBytes(ValueError):

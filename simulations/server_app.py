@@ -26,6 +26,7 @@ from .messages.client_failures import FailFastGrid
 from .messages.connecting import wait_for_clients
 from .messages.task_messages import TaskGrid
 from .messages.task_spec import TaskSpec
+from .models.state import describe_frozen
 from .server.ignored_settings import find_ignored_settings
 from .server.partition_log import describe_data, list_limited_classes
 from .server.preflight import check_task, decide_task
@@ -95,9 +96,9 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
     shapes = {name: array.shape for name, array in initial.items()}
     if discarded_samples(folder.read("config.json") or {}):
         logger.warning("Partition: %s", DISCARDED_WARNING)
-    task = describe_task(spec, data)
+    task, frozen = describe_task(spec, data), describe_frozen(model)
     folder.write_start(
-        settings, statistics, first_round, shapes, data_hash, spec.form, task
+        settings, statistics, first_round, shapes, data_hash, spec.form, task, frozen
     )
     innermost = unwrap_grid(grid)
     clock = innermost if isinstance(innermost, TimedGrid) else None

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from fl_lowrank.compare import drawing
+from fl_lowrank.compare.traffic_figure import plot_traffic
 from simulations.experiments.families import FAMILIES_LONG
 from simulations.experiments.tradeoff import BASELINE
 from simulations.report.task_line import describe_task
-from simulations.report.traffic_figure import plot_traffic
 
 from .picture import DIGEST_KEY, compute_digest
 from .results import (

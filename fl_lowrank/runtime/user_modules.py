@@ -1,11 +1,13 @@
-"""Import the user's own Python files."""
+"""Import the user's own Python files, and describe their errors."""
 
 import functools
 import hashlib
 import sys
+import traceback
 from contextlib import suppress
 from importlib import import_module, util
 from pathlib import Path
+from sysconfig import get_path
 from types import ModuleType
 
 
@@ -35,3 +37,16 @@ def import_file(path: Path) -> ModuleType:
     module = sys.modules[name] = util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+def describe_error(error: BaseException) -> str:
+    """Describe an exception in one line, with the last place in the user's files."""
+    libraries = [get_path(name) for name in ("stdlib", "purelib", "platlib")]
+    text = f"{type(error).__name__}: {' '.join(str(error).split()).rstrip('.')}"
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        if frame.f_globals.get("__name__", "").startswith("fl_lowrank."):
+            continue  # a clone is in none of the folders of libraries
+        path = Path(frame.f_code.co_filename)
+        if path.is_absolute() and not any(map(path.is_relative_to, libraries)):
+            return f"{text} ({path.name}, line {line})"
+    return text

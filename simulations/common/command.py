@@ -9,6 +9,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from fl_lowrank.errors import SettingError
 from fl_lowrank.parsing import command
 from fl_lowrank.parsing.values import parse_path
 from fl_lowrank.runtime.system import STOP_SIGNALS, escape_unencodable_output
@@ -23,15 +24,15 @@ DEFAULT_OUT = "runs"
 def run_command(action: Callable[[], None]) -> int:
     """Run a command and return its exit code.
 
-    A `SimulationError` is printed as a single line. The action should also parse the
-    arguments, so that parsing errors are printed in the same form.
+    A `SimulationError` or `SettingError` is printed as a single line. The action should
+    also parse the arguments, so that parsing errors are printed in the same form.
     """
     escape_unencodable_output()
     for number in STOP_SIGNALS:
         signal.signal(number, _exit_on_signal)
     try:
         action()
-    except SimulationError as error:
+    except (SimulationError, SettingError) as error:
         # Printed without rich, which would wrap the line.
         print(f"Error: {error}", file=sys.stderr)
         return 1

@@ -5,13 +5,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from fl_lowrank.compare.equal_bytes.sizes import SizedUplink
 from fl_lowrank.defaults import AUTO
 
 from ..common.command import check_overrides
 from ..config import SOURCE_KEYS, Settings, default_run_config
 from ..settings.sources import make_absolute
 from ..storage.results import folder_name, uplink_label
-from .sizes import SizedUplink
 
 #: By the key of a learning rate: the key and the value that select Adam.
 ADAM_CHOICES = {"server-lr": ("strategy", "fedadam"), "lr": ("optimizer", "adamw")}

@@ -1,6 +1,7 @@
 """Load the arrays of a message into a model, and count a model's bytes."""
 
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +30,16 @@ def load_state(model: nn.Module, arrays: Mapping[str, Tensor]) -> None:
             x = torch.where(is_same, own.cpu(), x.round().to(own.dtype))
         state[name] = x
     model.load_state_dict(state)
+
+
+def describe_frozen(model: nn.Module) -> dict[str, Any] | None:
+    """Return the names and bytes of the frozen parameters; None if there are none."""
+    state = model.state_dict(keep_vars=True)
+    parameters = {name: x for name, x in state.items() if isinstance(x, nn.Parameter)}
+    sizes = {name: x.nbytes for name, x in parameters.items() if not x.requires_grad}
+    if not (total := sum(sizes.values())):
+        return None
+    return {"arrays": list(sizes), "bytes": total, "model_bytes": count_bytes(model)}
 
 
 def count_bytes(model: nn.Module) -> int:

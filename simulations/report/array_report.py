@@ -5,6 +5,7 @@ from collections import Counter
 
 from ..errors import SimulationError
 from ..server.array_sizes import merge_groups
+from .frozen import list_frozen
 from .summary import FLOAT32_BYTES, Summary
 from .tables import ResultTable
 
@@ -29,7 +30,9 @@ def array_table(summary: Summary) -> ResultTable:
             measured[tuple(names.split(", "))] += size
     sizes = merge_groups(measured)
     total = sum(entry["bytes_up"] for entry in rounds)
-    shapes = summary.config.get("arrays", {})
+    shapes = dict(summary.config.get("arrays", {}))
+    for name in list_frozen(summary.config):  # an ordinary app never returns them
+        shapes[name] = [0]
     headers = [
         *("Entries", "Bytes in\nfloat32", "Bytes\nsent"),
         *("Share of\nmessage", "Compression\nratio"),

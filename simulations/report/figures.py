@@ -7,18 +7,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl_lowrank.compare.drawing import (
-    BASELINE_COLOR,
-    DEFAULT_COLOR,
-    Curve,
-    Panel,
-    draw_panels,
-    save_figure,
-)
+from fl_lowrank.compare.drawing import Curve, Panel, draw_panels, save_figure
+from fl_lowrank.compare.traffic_figure import BOTH_DIRECTIONS, DPI, plot_traffic
 
+from .colors import choose_colors
 from .summary import METRIC_NAMES, Summary, choose_metrics
 from .task_line import describe_rows
-from .traffic_figure import BOTH_DIRECTIONS, DPI, plot_traffic
 
 _FEW_HOURS = 3.0  # runs up to this length are plotted in minutes
 
@@ -65,7 +59,7 @@ def write_figure(path: Path, summaries: Sequence[Summary]) -> None:
             Panel(f"Simulated time ({unit})", ylabel, by_time, log="x"),
             panels[0],
         ]
-    colors, task = _choose_colors(summaries), describe_rows(summaries)
+    colors, task = choose_colors(summaries), describe_rows(summaries)
     draw_panels(path, panels, colors=colors, task=task, with_pdf=True)
 
 
@@ -81,7 +75,7 @@ def write_traffic(
         sent = summary.megabytes_sent_up if uplink_only else summary.megabytes_sent
         curves[summary.name] = _average_seeds(sent[shown], by_seed)
     xlabel = "Uplink traffic (MB, log scale)" if uplink_only else BOTH_DIRECTIONS
-    colors = _choose_colors(summaries)
+    colors = choose_colors(summaries)
     figure = plot_traffic(curves, name_axis(metric), colors, xlabel=xlabel)
     save_figure(figure, path, DPI, with_pdf=True)
 
@@ -110,17 +104,8 @@ def write_picture(path: Path, summaries: Sequence[Summary]) -> None:
         ),
         Panel("Uplink + downlink traffic (MB)", "", by_bytes),
     ]
-    colors, task = _choose_colors(summaries), describe_rows(summaries)
+    colors, task = choose_colors(summaries), describe_rows(summaries)
     draw_panels(path, panels, size=(4.2, 2.7), dpi=200, colors=colors, task=task)
-
-
-def _choose_colors(summaries: Sequence[Summary]) -> dict[str, str]:
-    """Give the first uncompressed row and the first default row their usual colors."""
-    names = {
-        BASELINE_COLOR: [s.name for s in summaries if s.is_uncompressed],
-        DEFAULT_COLOR: [s.name for s in summaries if s.is_default],
-    }
-    return {found[0]: color for color, found in names.items() if found}
 
 
 def _read_quality(summary: Summary, metric: str) -> NDArray[np.float64]:

@@ -12,6 +12,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
+from fl_lowrank.compare.paper_table import FORMATS, format_megabytes
 from fl_lowrank.compare.phrases import format_count
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
@@ -25,11 +26,12 @@ from .baseline import SOURCE
 from .differences import Difference, find_baseline, name_baseline, subtract_baseline
 from .equal_bytes import describe_misses, tabulate_sizes, write_sizes_figure
 from .figures import write_figure, write_picture, write_traffic
+from .frozen import FROZEN_NOTE, measure_frozen_share
 from .graph_report import draw, graph_table
 from .limits_figure import write_limits_figure
 from .notes import notes
 from .overhead import estimate_network_ratio
-from .paper_table import FORMATS
+from .paper import list_paper_rows
 from .partition_figure import write_partition_figure
 from .protocol import describe_protocol
 from .rows import LEVEL, Rows, build_graph_error, choose_target, read_rows
@@ -41,7 +43,7 @@ from .summary import (
     Summary,
     choose_metrics,
 )
-from .tables import ResultTable, format_accuracy, format_megabytes
+from .tables import ResultTable, format_accuracy
 from .tradeoff import write_tradeoff
 from .unlike_runs import describe_unlike_runs
 
@@ -84,7 +86,7 @@ def print_table(root: Path, form: str, baseline: str | None = None) -> None:
     rows = read_rows(root, baseline)
     if rows.has_graph:
         raise build_graph_error(root, "--format", "summary.csv")
-    print(FORMATS[form](rows.all), end="")
+    print(FORMATS[form](list_paper_rows(rows.all)), end="")
     for note in *_list_notes(root, rows), rows.warning:
         if note:
             print(note, file=sys.stderr)
@@ -121,7 +123,8 @@ def _report_federated(
         write_csv(root / "summary.csv", list_rows(rows, target))
     _write_figures(root, console, found)
     if protocol := describe_protocol(found.own):
-        console.print(Text(f"\nProtocol: {protocol}"))
+        if len(found.own) > 1:
+            console.print(Text(f"\nProtocol: {protocol}"))
         with _skip_locked_file(console):
             (root / "protocol.txt").write_text(f"{protocol}\n", "utf-8", "replace")
     if len(found.own) == 1:
@@ -132,6 +135,8 @@ def _report_federated(
 def _list_notes(root: Path, rows: Rows) -> Iterator[str]:
     yield from describe_misses(root, rows.own)
     yield from notes(rows.all)
+    if any(measure_frozen_share(row.config) for row in rows.own):
+        yield FROZEN_NOTE
     if rows.stored:
         yield f"{rows.stored.name}: {SOURCE}"
 

@@ -5,6 +5,8 @@ import math
 from fl_lowrank.flower.socket_bytes import estimate_plain_overhead
 from fl_lowrank.strategies.ledger import DIRECTIONS
 
+from ..storage.results import NUM_SERVED
+from .frozen import NUM_MODELS, list_frozen
 from .summary import FLOAT32_BYTES, Summary
 
 
@@ -21,12 +23,20 @@ def estimate_network_ratio(summary: Summary) -> float:
     down = summary.total("bytes_down_dense") - summary.total("bytes_down_dense_moments")
     if not model_bytes or not sent or not down:
         return 0.0
-    num_requests = down / model_bytes  # each has one model, and gets one reply
-    plain = 0.0
+    # Each request has one model, and gets one reply.
+    num_requests = summary.total(NUM_MODELS) or down / model_bytes
+    frozen = {name: sizes.pop(name) for name in list_frozen(summary.config)}
+    trained_bytes = model_bytes - sum(frozen.values())
+    # Frozen parameters go to each client once.
+    num_served = max(entry.get(NUM_SERVED, 0) for entry in summary.runs[0])
+    empty = estimate_plain_overhead({}, 1, "down")
+    plain = num_served * float(estimate_plain_overhead(frozen, 1, "down") - empty)
     for direction in DIRECTIONS:
         # Each message has a record of config values or metrics, and a model adds one.
         per_message = estimate_plain_overhead({}, 1, direction)
         per_model = estimate_plain_overhead(sizes, 2, direction) - per_message
         dense = summary.total(f"bytes_{direction}_dense")
-        plain += dense + num_requests * per_message + dense / model_bytes * per_model
+        is_counted = frozen and direction == "down"
+        num_models = num_requests if is_counted else dense / trained_bytes
+        plain += dense + num_requests * per_message + num_models * per_model
     return plain / sent

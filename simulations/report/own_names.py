@@ -9,6 +9,7 @@ from pathlib import Path
 from ..errors import SimulationError
 from ..storage.results import LABELS_FILE
 from .summary import Summary
+from .sweep import split_sweep
 
 _MAX_LENGTH = 200
 #: The Unicode categories of control characters, and of halves of a surrogate pair.
@@ -27,7 +28,7 @@ def rename_rows(root: Path, rows: Sequence[Summary]) -> tuple[list[Summary], str
         _check_distinct(renamed)
     except SimulationError as error:
         return list(rows), f"Warning: {path} is ignored: {error}"
-    known = {*labels, *(row.fit.method for row in rows if row.fit)}
+    known = {*labels, *filter(None, map(_find_method, rows))}
     if unknown := [label for label in names if label not in known]:
         return renamed, (
             f"Warning: no row has the label {' or '.join(map(_quote, unknown))} of "
@@ -37,12 +38,18 @@ def rename_rows(root: Path, rows: Sequence[Summary]) -> tuple[list[Summary], str
 
 
 def _rename_row(row: Summary, names: Mapping[str, str]) -> Summary:
-    """Apply a row's own name, or else that of its fitted method."""
-    name = names.get(row.label)
-    if row.fit is not None and row.fit.method in names:
-        row = replace(row, method_name=(method := names[row.fit.method]))
-        name = name or row.label.replace(str(row.settings.get("uplink")), method, 1)
+    """Apply a row's own name, or else that of its method."""
+    name, method = names.get(row.label), _find_method(row)
+    if method in names:
+        row = replace(row, method_name=names[method])
+        shown = str(row.settings.get("uplink")) if row.fit else method
+        name = name or row.label.replace(shown, row.method_name, 1)
     return row if name is None else replace(row, name=name, renamed_from=row.label)
+
+
+def _find_method(row: Summary) -> str:
+    """Return a fitted row's method, or else the label without its swept settings."""
+    return row.fit.method if row.fit else split_sweep(row.label, row.settings)[0]
 
 
 def _read_names(path: Path, example: str) -> dict[str, str]:

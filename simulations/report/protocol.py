@@ -1,6 +1,6 @@
 """The protocol of an experiment, in sentences that a paper can quote."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl_lowrank import feedback
@@ -13,7 +13,10 @@ from fl_lowrank.types import Exact
 from ..config import LIMIT_KEYS, NO_LIMIT, default_run_config
 from ..server.strategy import STRATEGIES
 from ..storage.results import predates_step_ahead
+from .frozen import FROZEN_NOTE, measure_frozen_share
+from .statements import merge_statements
 from .summary import IDENTITY, Summary
+from .sweep import list_swept_values
 from .task_line import describe_partition, remove_folders
 
 type RunConfig = Mapping[str, Any]
@@ -32,35 +35,28 @@ def describe_protocol(summaries: Sequence[Summary]) -> str:
         return ""
     topics = (
         *(_describe_data, _describe_rounds, _describe_training, _describe_feedback),
-        *(_describe_downlink, _describe_limits, _describe_result),
+        *(_describe_downlink, _describe_limits, _describe_frozen, _describe_result),
     )
-    sentences = [text for topic in topics for text in _apply_topic(topic, rows)]
+    sentences, unnamed = [], list_swept_values(rows)
+    for topic in topics:
+        texts = (topic(row, default_run_config() | dict(row.settings)) for row in rows)
+        statements = [(x, text) for x, text in zip(rows, texts, strict=True) if text]
+        own, keys = merge_statements(statements, is_exception=topic is _describe_limits)
+        sentences += own
+        unnamed = {key: values for key, values in unnamed.items() if key not in keys}
+    for key, values in unnamed.items():
+        listed = " or ".join(map(remove_folders, values))
+        sentences.append(f"The setting {key} is {listed}.")
     sentences.append(_BYTES)
+    if any(measure_frozen_share(row.config) for row in rows):
+        sentences.append(FROZEN_NOTE)
     if any(row.fit for row in rows):
         sentences.append(
             "In a row with a size, one parameter was fitted so that a client's mean "
             "message has that size, without regard to accuracy. Its value is the same "
-            "in all rounds and seeds."
+            "in all rounds and seeds. The downlink's bytes were not made equal."
         )
     return " ".join(sentences)
-
-
-def _apply_topic(
-    describe: Callable[[Summary, RunConfig], str], rows: Sequence[Summary]
-) -> Iterator[str]:
-    """Yield the sentence of most rows, and then the others with their rows' names.
-
-    An empty sentence means that the topic does not concern a row.
-    """
-    groups: dict[str, list[str]] = {}
-    for row in rows:
-        if text := describe(row, default_run_config() | dict(row.settings)):
-            groups.setdefault(text, []).append(row.name)
-    for place, text in enumerate(sorted(groups, key=lambda x: -len(groups[x]))):
-        if place == 0 and describe is not _describe_limits:
-            yield f"{text[0].upper()}{text[1:]}."
-        else:
-            yield f"For {' and '.join(groups[text])}, {text}."
 
 
 def _describe_data(row: Summary, config: RunConfig) -> str:
@@ -103,6 +99,10 @@ def _describe_training(_: Summary, config: RunConfig) -> str:
     details = [f"batch size {config['batch-size']}", f"learning rate {config['lr']:g}"]
     if (factor := config["lr-end-factor"]) != 1:
         details[-1] += f" with cosine decay to {factor * config['lr']:g}"
+    if (decay := config["lr-decay"]) != 1:
+        details[-1] += f" times {decay:g} per round"
+    if norm := config["max-grad-norm"]:
+        details.append(f"gradients clipped to norm {norm:g}")
     if config["optimizer"] == "adamw":
         name = "AdamW"
         details += "weight decay 0.01", f"moments={config['moments']}"
@@ -178,6 +178,11 @@ def _describe_limits(row: Summary, config: RunConfig) -> str:
     return (
         f"{_format_share(config['limited-fraction'])} of the clients {limits} per round"
     )
+
+
+def _describe_frozen(row: Summary, _: RunConfig) -> str:
+    share = measure_frozen_share(row.config)
+    return f"frozen parameters are {share:.1%} of the model's bytes" if share else ""
 
 
 def _describe_result(row: Summary, _: RunConfig) -> str:

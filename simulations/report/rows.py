@@ -6,11 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from fl_lowrank.compare.paper_table import Row
+
 from ..errors import SimulationError
 from .baseline import baseline_of
 from .differences import choose_baseline
 from .own_names import rename_rows
-from .spreadsheet import Row, list_graph_rows, list_rows
+from .spreadsheet import list_graph_rows, list_rows
 from .summary import Summary, read_summaries
 
 #: The default of the target accuracy.

@@ -1,25 +1,24 @@
 """``summary.csv``: the report's tables with unrounded numbers, one row per setting."""
 
-import csv
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TextIO
+
+from fl_lowrank.compare.paper_rows import name_column
+from fl_lowrank.compare.paper_table import Row, write_rows
 
 from .differences import find_baseline, subtract_baseline
 from .graph_report import MEASURED
 from .overhead import estimate_network_ratio
 from .summary import BALANCED, Summary
-
-type Row = dict[str, str | float | None]
+from .sweep import list_swept_values
 
 _SETTINGS = ("uplink", "downlink", "preset", "feedback", "dataset", "model")
 _GRAPH_SETTINGS = ("method", "compressor", "topology", "dataset", "model")
-#: A spreadsheet evaluates a cell that starts with one of these characters.
-_FORMULA_STARTS = ("=", "+", "-", "@")
 
 
 def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
     """Return the rows of training with a server; `target` is the target accuracy."""
+    swept = list_swept_values(summaries)
     return [
         _describe_setting(summary, _SETTINGS)
         | {"num_rounds": summary.num_rounds}
@@ -28,6 +27,7 @@ def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
         | {"final_accuracy": float(summary.accuracy[-1])}
         | {"total_ratio_with_overhead": estimate_network_ratio(summary) or None}
         | _describe_size(summary)
+        | {name_column(key): summary.settings.get(key) for key in swept}
         for summary in summaries
     ]
 
@@ -42,23 +42,9 @@ def list_graph_rows(summaries: Sequence[Summary]) -> list[Row]:
 
 
 def write_csv(path: Path, rows: Sequence[Row]) -> None:
-    """Write rows with equal keys, so that a spreadsheet reads no text as a formula."""
+    """Write rows with equal keys to a file."""
     with path.open("w", encoding="utf-8", errors="replace", newline="") as file:
         write_rows(file, rows)
-
-
-def write_rows(file: TextIO, rows: Sequence[Row], line_end: str = "\r\n") -> None:
-    """Write the lines of `write_csv` into a stream."""
-    # Without quotes, some spreadsheets would start a new cell at a semicolon.
-    writer = csv.writer(file, quoting=csv.QUOTE_NONNUMERIC, lineterminator=line_end)
-    writer.writerow(rows[0])
-    writer.writerows(map(_escape_formula, row.values()) for row in rows)
-
-
-def _escape_formula(value: str | float | None) -> str | float | None:
-    if isinstance(value, str) and value.lstrip().startswith(_FORMULA_STARTS):
-        return f"'{value}"
-    return value
 
 
 def _describe_setting(summary: Summary, keys: Sequence[str]) -> Row:

@@ -8,11 +8,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fl_lowrank.compare.equal_bytes.fitting import RowFit
 from fl_lowrank.defaults import AUTO
 
 from ..config import LIMIT_KEYS, NO_LIMIT
 from ..data import TEXTS
-from ..storage.fits import RowFit, read_fits
+from ..storage.fits import read_fits
 from ..storage.results import (
     LIMITED,
     Round,
@@ -21,6 +22,7 @@ from ..storage.results import (
     read_names,
     uplink_label,
 )
+from .frozen import discount_frozen
 
 _ALONE = "."  # the folder holds a single run, which is named after its uplink
 #: The reported accuracy is the mean of up to this many final evaluations.
@@ -71,7 +73,7 @@ class Summary:
     fit : RowFit, optional
         What ``--uplink-bytes`` has fitted the row's uplink to.
     method_name : str
-        The user's own name for the method of `fit`; empty for none.
+        The user's own name for the row's method; empty for none.
     chosen_as : str
         The value of ``--baseline``, if that names this row; otherwise empty.
     """
@@ -100,6 +102,12 @@ class Summary:
     def settings(self) -> Mapping[str, Any]:
         """The run config of the first run; empty if there is none."""
         return self.config.get("run_config", {})
+
+    @property
+    def uplink_label(self) -> str:
+        """The preset or the spec string of the uplink; empty if it is unknown."""
+        preset = self.settings.get("preset", "default")
+        return uplink_label(self.settings.get("uplink", ""), preset)
 
     @property
     def is_limited(self) -> bool:
@@ -378,6 +386,11 @@ def _add_fit(summary: Summary, fit: RowFit | None) -> Summary:
     return replace(summary, name=name, fit=fit)
 
 
+def _read_rounds(folder: RunFolder) -> tuple[Round, ...]:
+    config = folder.read("config.json") or {}
+    return tuple(discount_frozen(folder.read_rounds(), config))
+
+
 def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
     """Read the runs of one setting, given one folder per seed."""
     first = folders[0]
@@ -398,7 +411,7 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
     lowest = first if None in seeds else folders[seeds.index(min(seeds))]
     return Summary(
         name,
-        tuple(tuple(folder.read_rounds()) for folder in folders),
+        tuple(map(_read_rounds, folders)),
         config,
         partition.get("num_clients", 0),
         partition if "edges" in partition else {},

@@ -1,6 +1,5 @@
 """The layout shared by the result tables."""
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -70,16 +69,3 @@ def format_accuracy(accuracy: float, deviation: float | None = None) -> str:
     if deviation is None:
         return f"{accuracy:.2%}"
     return f"{100 * accuracy:.2f} ± {deviation:.2%}"
-
-
-def format_megabytes(size_bytes: float) -> str:
-    """Format bytes as megabytes, with at least three significant digits."""
-    size, digits = size_bytes / 1e6, 2 if size_bytes < 1e9 else 0
-    if 0 < size < 1:
-        digits -= math.floor(math.log10(size))
-    return f"{size:.{digits}f}"
-
-
-def format_kilobytes(size_bytes: float) -> str:
-    """Format bytes as kilobytes, with at least three significant digits."""
-    return format_megabytes(1000 * size_bytes)

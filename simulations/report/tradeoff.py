@@ -1,6 +1,5 @@
 """The figure of the experiment ``tradeoff``: lost accuracy against uplink traffic."""
 
-import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,8 +15,9 @@ from fl_lowrank.compare.drawing import (
 from fl_lowrank.compare.figure_text import make_literal, write_legend, write_task
 
 from ..experiments.labels import split_label
-from ..experiments.tradeoff import BASELINE, PRESETS, SIZES
+from ..experiments.tradeoff import BASELINE, PRESETS
 from ..storage.results import folder_name
+from .colors import choose_colors, is_tradeoff, place_row
 from .differences import find_baseline, subtract_baseline
 from .summary import METRIC_NAMES, Summary, choose_metrics
 from .task_line import describe_rows
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 #: Where a point's label may go, in typographic points, in order of preference.
 _OFFSETS = [(x, y) for step in range(8, 33, 6) for y in (step, -step) for x in (-4, 4)]
-_COMPRESSOR = re.compile(r"(\w+)\(")
 
 
 class Point(NamedTuple):
@@ -64,12 +63,13 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
     Each value of a repeated flag, as in the row "default, lr=0.1", gets its own figure.
     """
     groups: dict[str, list[Summary]] = {}
-    if not any(split_label(summary.label)[0] == BASELINE for summary in summaries):
+    if not is_tradeoff(summaries):
         return []
+    by_row, colors = choose_colors(summaries), {}
     for summary in summaries:
-        name, variant = split_label(summary.label)
-        if name in SIZES or _COMPRESSOR.search(name):
-            groups.setdefault(variant, []).append(summary)
+        if place := place_row(summary):
+            groups.setdefault(split_label(summary.label)[1], []).append(summary)
+            colors[place[0]] = by_row[summary.name]
     written: list[Path] = []
     for number, (variant, rows) in enumerate(groups.items(), 1):
         metric = choose_metrics(rows)[-1]
@@ -82,7 +82,8 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
         value = float(baseline.read_results(metric).mean())
         name = baseline.name if baseline.renamed_from else BASELINE
         plain = Baseline(baseline.bytes_up / 1e6, value, metric, name)
-        draw_tradeoff(paths, lines, plain, f"{describe_rows(rows)}\n{variant}".strip())
+        task = f"{describe_rows(rows)}\n{variant}".strip()
+        draw_tradeoff(paths, lines, plain, task, colors=colors)
         written += paths
     return written
 
@@ -92,25 +93,13 @@ def _collect_lines(
 ) -> dict[str, list[Point]]:
     lines: dict[str, list[Point]] = {}
     for row in rows:
-        if found := subtract_baseline(row, summaries, metric):
-            family, label = _place_row(split_label(row.label)[0])
+        found, place = subtract_baseline(row, summaries, metric), place_row(row)
+        if found and place:
+            family, label = place
             label = row.name if row.renamed_from else label
             point = Point(label, row.bytes_up / 1e6, found.mean, found.standard_error)
             lines.setdefault(family, []).append(point)
     return lines
-
-
-def _place_row(name: str) -> tuple[str, str]:
-    """Return a row's line and label; a user's row joins its leading compressor."""
-    if name in SIZES:
-        return SIZES[name][:2]
-    leading = _COMPRESSOR.search(name)
-    assert leading is not None
-    family = leading[1]
-    is_alone = re.fullmatch(r"\w+\(([^()]*)\)", name)
-    if any(size.family == family for size in SIZES.values()):
-        family += "()"
-    return family, is_alone[1] if is_alone else name
 
 
 def draw_tradeoff(
@@ -119,13 +108,14 @@ def draw_tradeoff(
     baseline: Baseline,
     task: str,
     metadata: Mapping[str, str] | None = None,
+    colors: Mapping[str, str] | None = None,
 ) -> None:
     """Draw one line per family, and save the figure in the format of each path."""
     figure, (axes,) = new_figure(1, 1, (8.4, 4.8))
     # As a point, the baseline would squeeze all others into half of the figure.
     label = baseline.describe()
     legend = [axes.axhline(0, color=BASELINE_COLOR, linewidth=1, label=label)]
-    styles = choose_styles(list(lines), {PRESETS: DEFAULT_COLOR})
+    styles = choose_styles(list(lines), colors or {PRESETS: DEFAULT_COLOR})
     for family, points in lines.items():
         legend.append(_draw_line(axes, family, points, styles[family]))
     unit = "" if baseline.metric == "loss" else " (points)"

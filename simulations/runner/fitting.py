@@ -4,29 +4,23 @@ A command may execute runs several times. The rows of ``--uplink-bytes auto`` wa
 the default's runs, and a corrected row is repeated.
 """
 
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from fl_lowrank.compare.equal_bytes.fitting import NOTHING_FITTED, RowFit, RowFitter
+from fl_lowrank.compare.equal_bytes.pilot import Pilot, open_storage
 from fl_lowrank.defaults import AUTO
-from fl_lowrank.errors import CompressionError
-from fl_lowrank.tools.fitting import fit_size
-from fl_lowrank.tools.fitting.fit import TOLERANCE
 
 from ..errors import SimulationError
 from ..experiments import Run
-from ..settings.sources import describe_error
-from ..storage.fits import RowFit, read_fits, write_fits
+from ..storage.fits import read_fits, write_fits
 from ..storage.locks import check_unclaimed, lock_planning
 from ..storage.results import RunFolder, compute_message_bytes
 from .applying import create_archive
 from .arguments import Arguments
-from .pilot import Pilot, plan_pilot, run_pilot
-
-#: One correction suffices, unless the size depends much on the course of training.
-_MAX_REPEATS = 3
+from .pilot import plan_pilot, run_pilot
 
 
 class Fitter:
@@ -39,7 +33,7 @@ class Fitter:
         place: Callable[[Run], Run],
     ) -> None:
         self._storage, self._announce, self._place = storage, announce, place
-        self._pilots: dict[Run, Pilot] = {}
+        self._pilots: dict[Run, tuple[Pilot, float]] = {}
         #: The fits that this command has made, by row folder.
         self._fits: dict[str, RowFit] = {}
 
@@ -54,11 +48,10 @@ class Fitter:
             target = sized.num_bytes or _measure_default(runs[0], arguments)
             if target is None:
                 continue
-            fit = self._fits[row] = self._fit(runs[0], RowFit(sized.method, target))
-            if fit.spec:
-                self._announce(f"Fitted {runs[0].setting}: {fit.spec}")
-            else:
-                self._announce(f"Warning: {fit.failure} The row is omitted.")
+            fit = self._create_fitter(runs[0]).fit(
+                runs[0].setting, sized.method, target
+            )
+            self._fits[row] = fit
             has_new_rows |= bool(fit.spec)
         return has_new_rows
 
@@ -68,8 +61,8 @@ class Fitter:
         runs = list(_apply_fits(arguments.runs, fits))
         if not runs:
             raise SimulationError(
-                "--uplink-bytes: no row has been fitted; choose another size, or let "
-                "the default's row run before those of --uplink-bytes auto."
+                f"{NOTHING_FITTED}, or let the default's row run before those of "
+                "--uplink-bytes auto."
             )
         all_runs = list(_apply_fits(arguments.all_runs, fits))
         return replace(arguments, runs=runs, all_runs=all_runs)
@@ -90,56 +83,29 @@ class Fitter:
             size = _measure_runs(runs, root)
             if size is None:
                 continue
-            corrected = self._correct(runs[0], fit, size)
+            fit = self._create_fitter(runs[0]).correct(fit, size)
             with lock_planning(root):
-                if corrected is not None:
+                if not fit.is_final:
                     repeats = True
                     _archive_runs(runs, root)
-                    self._announce(
-                        f"{fit.spec} sent {size:,.0f} bytes instead of "
-                        f"{fit.target:,.0f}. Moving these runs to replaced/, and "
-                        f"repeating the row with {corrected.spec}."
-                    )
-                write_fits(root, {row: corrected or replace(fit, is_final=True)})
+                    self._announce("Moved the row's earlier runs to replaced/.")
+                write_fits(root, {row: fit})
         return repeats
-
-    def _correct(self, run: Run, fit: RowFit, size: float) -> RowFit | None:
-        """Return a better fit for a row that has sent `size`; None to keep the row."""
-        if abs(size / fit.target - 1) <= TOLERANCE or len(fit.missed) >= _MAX_REPEATS:
-            return None
-        missed = [*fit.missed, (fit.value, size)]
-        corrected = self._fit(run, replace(fit, missed=missed))
-        if corrected.failure:
-            self._announce(f"Warning: {corrected.failure}")
-            return None
-        # An integer may return to an earlier value, if that has come nearer.
-        return None if corrected.value == fit.value else corrected
 
     def _merge_fits(self, root: Path) -> dict[str, RowFit]:
         """Return all fits; a stored value holds, since runs may have begun with it."""
         stored = read_fits(root)
         return stored | self._fits | {row: x for row, x in stored.items() if x.spec}
 
-    def _fit(self, run: Run, fit: RowFit) -> RowFit:
-        """Choose the value of a row, from the pilot and the runs that have missed."""
-        pilot = self._run_pilot(run)
-        try:
-            found = fit_size(
-                fit.method,
-                pilot.updates,
-                fit.target,
-                feedback=run.settings.feedback,
-                num_rounds=max(round(pilot.participation * run.settings.num_rounds), 1),
-                overhead=pilot.overhead,
-                observed=fit.missed,
-            )
-        except CompressionError as error:
-            return RowFit(fit.method, fit.target, failure=f"{error}.")
-        except Exception as error:  # from the user's compressor, for every value
-            raise SimulationError(f"{fit.method}: {describe_error(error)}.") from error
-        return replace(fit, spec=found.spec, value=found.value)
+    def _create_fitter(self, run: Run) -> RowFitter:
+        return RowFitter(
+            lambda: self._run_pilot(run)[0],
+            lambda: self._run_pilot(run)[1] * run.settings.num_rounds,
+            self._announce,
+            run.settings.feedback,
+        )
 
-    def _run_pilot(self, run: Run) -> Pilot:
+    def _run_pilot(self, run: Run) -> tuple[Pilot, float]:
         planned = plan_pilot(self._place(run))
         if planned not in self._pilots:
             rounds = planned.settings.num_rounds
@@ -158,8 +124,8 @@ def open_fitter(
 
     `place` gives a run its device.
     """
-    with tempfile.TemporaryDirectory(prefix="flr-", ignore_cleanup_errors=True) as path:
-        yield Fitter(Path(path), announce, place)
+    with open_storage() as storage:
+        yield Fitter(storage, announce, place)
 
 
 def _group_sized_runs(runs: Sequence[Run]) -> dict[str, list[Run]]:

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from fl_lowrank.compare.equal_bytes.sizes import read_template
 from fl_lowrank.defaults import (
     AUTO,
     is_auto,
@@ -19,7 +20,6 @@ from ..errors import SimulationError
 from ..experiments import EXPERIMENTS
 from ..main import COMMANDS, PAPERS
 from ..settings.options import add_flags, given_flags
-from .sizes import read_template
 
 _ENGINES = ("flower", "loopback")
 _DESCRIPTION = """\

@@ -7,12 +7,10 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from fl_lowrank.compressors import plugins
-from fl_lowrank.errors import CompressionError
+from fl_lowrank.compare.imports import import_compressors
 from fl_lowrank.runtime.user_modules import extend_import_path
 
-from ..errors import SimulationError
-from ..settings.sources import describe_error, make_absolute
+from ..settings.sources import make_absolute
 from .request import Request, join_lists
 
 
@@ -43,20 +41,11 @@ def merge_imports(stored: Request, given: Sequence[str]) -> tuple[Request, list[
 
 
 def import_modules(request: Request) -> None:
-    """Make the request's compressors available to spec strings in all processes.
-
-    A module that has been imported before does not run again.
-    """
+    """Make the request's compressors available to spec strings in all processes."""
     for module in request.imports:
         _extend_path(request.start_folder)
-        try:
-            with chdir(request.start_folder):
-                plugins.share_module(module)
-        except (ImportError, CompressionError) as error:
-            raise SimulationError(f"--import {module}: {error}") from error
-        except Exception as error:
-            reason = describe_error(error)
-            raise SimulationError(f"--import {module}: {reason}.") from error
+        with chdir(request.start_folder):
+            import_compressors(module)
 
 
 def _name_module(module: str) -> str:

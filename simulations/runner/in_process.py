@@ -4,7 +4,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from fl_lowrank.flower.internals import Mod
 from fl_lowrank.runtime.system import redirect_output
 
 from ..config import Settings
@@ -26,13 +25,13 @@ def list_slots(num_jobs: int, placement: Placement) -> list[str | None]:
     return (gpus * round(1 / placement.gpus_per_process))[:num_jobs]
 
 
-def run_in_process(run: Run, mods: Sequence[Mod] = ()) -> None:
+def run_in_process(run: Run) -> None:
     """Execute one run over the loopback grid, with its output sent to its log."""
     redirect_output(Path(run.settings.out) / LOG_NAME)
     import torch
 
     torch.set_num_threads(1)  # batches are small; other runs use the other cores
-    train_over_loopback(run.num_clients, run.settings, mods)
+    train_over_loopback(run.num_clients, run.settings)
 
 
 def run_in_parallel(
@@ -57,21 +56,15 @@ def run_in_parallel(
     )
 
 
-def train_over_loopback(
-    num_clients: int, settings: Settings, mods: Sequence[Mod] = ()
-) -> None:
-    """Train over the loopback grid, with server and clients in this process.
-
-    The clients get `mods` after their own.
-    """
+def train_over_loopback(num_clients: int, settings: Settings) -> None:
+    """Train over the loopback grid, with server and clients in this process."""
     # Imported here, because the process that only monitors runs does not need them.
     from fl_lowrank.tools.testing import LoopbackGrid, TimedGrid
 
     from .. import client_app, server_app
     from .speeds import training_seconds
 
-    app = client_app.build_app(*mods) if mods else client_app.app
-    config = settings.to_run_config()
+    app, config = client_app.app, settings.to_run_config()
     if settings.client_speed:
         grid: LoopbackGrid = TimedGrid(
             app,

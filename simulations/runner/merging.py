@@ -4,12 +4,12 @@ import os
 from dataclasses import replace
 from typing import Any
 
+from fl_lowrank.compare.equal_bytes.sizes import SizedUplink
 from fl_lowrank.defaults import AUTO
 
 from ..config import SOURCE_KEYS
 from ..errors import SimulationError
 from ..experiments import EXPERIMENTS
-from ..experiments.sizes import SizedUplink
 from ..settings.sources import make_absolute
 from .flags import match_experiment, read_num_clients
 from .parsing import Command

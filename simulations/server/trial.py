@@ -9,6 +9,8 @@ from flwr.app import ArrayRecord
 from torch import Tensor, nn
 from torch.nn import functional
 
+from fl_lowrank.runtime.user_modules import describe_error
+
 from ..common.devices import is_device_error, is_memory_error
 from ..common.seeding import seed_generators
 from ..config import Settings
@@ -18,7 +20,7 @@ from ..local.training import select_server_device
 from ..messages.task_spec import TaskSpec
 from ..models.outputs import call_model, has_one_output, returns_probability, to_logits
 from ..models.state import count_bytes
-from ..settings.sources import describe_error, explain_errors
+from ..settings.sources import explain_errors
 from .server_data import began_with_other_shapes
 
 #: BatchNorm's error for one sample with a 1 x 1 feature map, as in a ResNet on digits.

@@ -7,16 +7,18 @@ or ``file.csv:column``. A table may also end in ``.tsv``, ``.txt`` or ``.data``.
 import os
 import re
 import sys
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, chdir, contextmanager
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from sysconfig import get_path
 from typing import Any
 
-from fl_lowrank.runtime.user_modules import extend_import_path, import_file
+from fl_lowrank.runtime.user_modules import (
+    describe_error,
+    extend_import_path,
+    import_file,
+)
 
 from ..common.seeding import seed_generators
 from ..errors import SimulationError
@@ -137,18 +139,6 @@ def explain_errors(setting: str, source: str) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         reason = describe_error(error)
         raise SimulationError(f"{setting} {source}: {reason}.") from error
-
-
-def describe_error(error: BaseException) -> str:
-    """Describe an exception in one line, with the last place in the user's files."""
-    libraries = [get_path(name) for name in ("stdlib", "purelib", "platlib")]
-    libraries.append(str(Path(__file__).parents[1]))
-    text = f"{type(error).__name__}: {' '.join(str(error).split()).rstrip('.')}"
-    for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        path = Path(frame.filename)
-        if path.is_absolute() and not any(map(path.is_relative_to, libraries)):
-            return f"{text} ({path.name}, line {frame.lineno})"
-    return text
 
 
 def require_file(source: str) -> Path:

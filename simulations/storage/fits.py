@@ -1,42 +1,15 @@
 """``fits.json``: the values that ``--uplink-bytes`` has fitted, by row folder."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
+
+from fl_lowrank.compare.equal_bytes.fitting import RowFit
 
 from ..errors import SimulationError
 from .results import RunFolder
 
 FITS_FILE = "fits.json"
-
-
-@dataclass(frozen=True)
-class RowFit:
-    """The fitted uplink of one row.
-
-    Attributes
-    ----------
-    method : str
-        A spec string with one ``?``, or ``auto``.
-    target : float
-        The wanted bytes of a client's mean message.
-    spec, value
-        The row's spec string, and its value for ``?``; "" and 0 if none was found.
-    missed : Sequence of pairs
-        The earlier values, each with the size of its runs' mean message.
-    is_final : bool
-        Whether the row's bytes have been checked, and no correction follows.
-    failure : str
-        Why no value was found.
-    """
-
-    method: str
-    target: float
-    spec: str = ""
-    value: float = 0
-    missed: Sequence[tuple[float, float]] = ()
-    is_final: bool = False
-    failure: str = ""
 
 
 def read_fits(root: Path) -> dict[str, RowFit]:

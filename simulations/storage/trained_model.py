@@ -8,13 +8,15 @@ from typing import Any
 import torch
 from torch import nn
 
+from fl_lowrank.runtime.user_modules import describe_error
+
 from ..data import Dataset
 from ..data.custom import CustomDataset
 from ..errors import SimulationError
 from ..messages.task_spec import TaskSpec
 from ..models import build_model
 from ..settings.environment import set_variable
-from ..settings.sources import START_FOLDER_VARIABLE, describe_error
+from ..settings.sources import START_FOLDER_VARIABLE
 from .results import MODEL_FILE, TASK, RunFolder
 
 

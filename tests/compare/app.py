@@ -112,7 +112,7 @@ def run_loop(grid, arrays):
     def send(kind):
         nodes = random.sample(list(grid.get_node_ids()), 2)
         content = RecordDict({"arrays": arrays})
-        return grid.send_and_receive([Message(content, node, kind) for node in nodes])
+        return grid.send_and_receive(Message(content, node, kind) for node in nodes)
 
     for round_ in range(NUM_ROUNDS):
         arrays, _ = FedAvg().aggregate_train(round_, send("train"))

@@ -15,11 +15,11 @@ from fl_lowrank.compare import AppError, compare_app, grid, runs
 from fl_lowrank.compare.app import read_app
 from fl_lowrank.compare.command import _parse_options, parse_config
 from fl_lowrank.compare.job import Job
-from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import PLAIN
 from fl_lowrank.strategies import Compressed
 from tests.compare.app import NUM_ROUNDS, Client, build_legacy_strategy
 from tests.support.compared_folders import PYPROJECT, write_app
+from tests.support.local_jobs import run_here
 
 pytestmark = pytest.mark.ci
 

@@ -140,7 +140,8 @@ def test_a_small_model_is_not_blamed_for_large_integer_replies(monkeypatch):
     model = [START[0][:2].astype("f8"), np.zeros(5000, np.int64)]
     monkeypatch.setitem(globals(), "START", model)
     monkeypatch.setattr(Tuner, "fit", fit)
-    monkeypatch.setattr(FedAvg, "aggregate_fit", lambda *_: (None, {}))
+    trained = ndarrays_to_parameters([model[0] + 0.001, model[1]])
+    monkeypatch.setattr(FedAvg, "aggregate_fit", lambda *_: (trained, {}))
     report = " ".join(str(compare(on_server=True, on_clients=True)).split())
     assert "nothing is saved" not in report
     assert "integer: '1' has an integer or boolean dtype" in report

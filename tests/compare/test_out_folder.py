@@ -10,11 +10,11 @@ import pytest
 
 import fl_lowrank
 from fl_lowrank.__main__ import main
-from fl_lowrank.compare import Comparison, compare_app, runs
+from fl_lowrank.compare import Comparison, compare_app, runs, workspace
 from fl_lowrank.compare.command import _split_at_seeds
-from fl_lowrank.compare.process import run_here
 from fl_lowrank.compare.record import Call, RunRecord
 from tests.support.compared_folders import read_files, write_app
+from tests.support.local_jobs import run_here
 
 OUT = Path("report")
 
@@ -68,7 +68,7 @@ def test_more_seeds_run_only_the_new_ones(jobs, capsys):
 
 @pytest.mark.parametrize(
     "name",
-    ["results/model.pt", "results/second.pt", "final.pt", "day/2.pt", "README.md"],
+    ["results/model.pt", "README.md", "table.tex", ".swap", "report/notes.txt"],
 )
 def test_tolerances_and_results_of_the_app_do_not_count(name, jobs):
     compare()
@@ -86,10 +86,11 @@ def test_tolerances_and_results_of_the_app_do_not_count(name, jobs):
         ({"num_clients": 3}, "options have changed (clients)"),
         ({"run_config": "files=true"}, "(run config)"),
         ({"node_configs": ["site=1"]}, "(node configs)"),
-        ({"presets": ["compact"]}, "(settings)"),
         ("compared_app.py", "files have changed (compared_app.py)"),
         ("data/input.txt", "input.txt"),
         ("data/more.txt", "more.txt"),
+        ("site.csv", "(site.csv)"),
+        (".env", "(.env)"),
         (None, "fl-lowrank is now 99 instead of"),
     ],
 )
@@ -108,6 +109,32 @@ def test_any_other_change_starts_over(change, reason, jobs, capsys, monkeypatch)
     assert "Starting over" in message
     assert reason in message
     assert read_results(OUT / "earlier-1") == before
+
+
+def test_the_redirected_output_of_any_call_does_not_count(jobs, monkeypatch):
+    for name in ("first.txt", "second.txt", "first.txt"):
+        Path(name).write_text(f"after {len(jobs)} jobs")
+        monkeypatch.setattr(workspace, "_is_own_output", Path(name).resolve().__eq__)
+        compare()
+    assert len(jobs) == 4
+
+
+def test_further_or_other_settings_reuse_the_finished_runs(jobs):
+    compare()
+    jobs.clear()
+    compare(presets=["compact", "default"], uplinks=["sign()"])
+    assert [job.settings["uplink"] for job in jobs] == ["auto", "sign()"]
+    report = (OUT / "comparison.json").read_bytes()
+    assert list(compare(presets=["compact"]).runs) == ["plain Flower", "compact"]
+    assert len(jobs) == 2
+    assert (OUT / "earlier-1/comparison.json").read_bytes() == report
+
+
+def test_settings_with_similar_names_keep_their_own_runs(jobs):
+    specs = [f"{'a' * 50}: topk(k={k}); *: f16()" for k in (1, 2)]
+    compare(presets=[], uplinks=specs[:1])
+    compare(presets=[], uplinks=specs)
+    assert jobs[-1].settings["uplink"] == specs[1]
 
 
 def test_fewer_seeds_or_a_mistaken_call_lose_no_run_and_no_report(jobs):
@@ -150,7 +177,7 @@ def test_interrupted_failed_and_damaged_runs_are_repeated(jobs, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(runs, "run_job", fail)
         assert compare(seeds=2).is_interrupted
-    (OUT / "kept-runs/3-noise-control-seed-0.json").write_text('{"series": ')
+    (OUT / "kept-runs/noise-control-seed-0.json").write_text('{"series": ')
     jobs.clear()
     assert not compare(seeds=2).list_violations()
     assert [job.seed for job in jobs] == [0, 0, 1, 1, 1]

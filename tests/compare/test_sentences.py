@@ -48,6 +48,31 @@ def test_a_sentence_has_the_saving_the_main_metric_and_any_measurable_loss():
     )
 
 
+def test_a_difference_far_below_the_printed_precision_is_none():
+    plain = [{"evaluate accuracy": [0.5, 0.9]}] * 3
+    compressed = [{"evaluate accuracy": [0.5, 0.9 - k * 5e-9]} for k in (1, 2, 3)]
+    comparison = compare(plain, compressed)
+    assert "Accuracy is the same with every seed." in str(comparison)
+    assert "e-0" not in str(comparison)
+    (violation,) = compare(
+        plain, compressed, tolerances={"accuracy": 0}
+    ).list_violations()
+    assert "differs by -1e-06 points" in violation
+
+
+def test_the_papers_table_has_the_interval_of_the_verdict():
+    """The differences are -1, -2 and -3, and t is 4.30 for three seeds."""
+    plain = [{"server perplexity": [90, 20 + k]} for k in (0, 2, 4)]
+    compressed = [{"server perplexity": [90, 19 + k]} for k in (0, 1, 2)]
+    assert compare(plain, compressed).format_table("markdown").splitlines() == [
+        "| Setting | Server perplexity (± SD) | vs. plain Flower (95% CI) "
+        "| Uplink (MB) | Downlink (MB) |",
+        "| :-- | --: | --: | --: | --: |",
+        "| plain Flower | 22.00 ± 2.00 |  | 0.100 | 0.100 |",
+        "| default | 20.00 ± 1.00 | -2.00 [-4.48, +0.48] | 0.00200 | 0.00200 |",
+    ]
+
+
 @pytest.mark.parametrize(
     ("metric", "last", "tolerances", "matters"),
     [

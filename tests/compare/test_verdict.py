@@ -45,7 +45,8 @@ def compare(gaps, control=(), **tolerances):
         ([-0.3, -0.31, -0.32], [-0.3, -0.31, -0.32], "worse", "31.0 points lower"),
         ([0, 0, -0.7], [0, 0, 0], "undecided", "--seeds 15"),
         ([0, 0, math.nan], [], "worse", "not finite"),
-        ([-1e-8] * 3, [], "no visible loss", "1e-06 points"),
+        ([-1e-8] * 3, [], "no visible loss", "is the same"),
+        ([-1e-4] * 3, [], "no visible loss", "0.01 points lower"),
     ],
 )
 def test_harm_is_told_from_noise(gaps, control, kind, words):

@@ -103,7 +103,9 @@ def test_added_rows_get_a_line_for_each_compressor(
     flags = " ".join(f"--uplink '{spec}'" for spec in specs)
     assert "Runs to execute: 3 " in simulate(f"--name a --resume {flags}")
     drawn = {}
-    monkeypatch.setattr(tradeoff, "draw_tradeoff", lambda _, x, *__: drawn.update(x))
+    monkeypatch.setattr(
+        tradeoff, "draw_tradeoff", lambda _, x, *__, colors: drawn.update(x)
+    )
     tradeoff.write_tradeoff(tmp_path, read_summaries(tmp_path / "runs" / "a"))
     assert list(drawn)[first:] == lines
     labels = [point.label for point in drawn["powersgd"]]

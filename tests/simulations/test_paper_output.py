@@ -14,18 +14,7 @@ from simulations.report.figures import write_traffic
 from simulations.report.main import main
 from simulations.report.protocol import describe_protocol
 from simulations.report.rows import read_rows
-from simulations.storage.fits import RowFit, write_fits
-from simulations.storage.results import RunFolder, folder_name
-from tests.support.reports import PLAIN, write_row
-
-
-def write_fitted(root, method, kilobytes, by_seed, miss=1.0):
-    name, spec = f"{method} for {kilobytes} kB", method.replace("?", str(kilobytes))
-    write_row(root, name, by_seed, size=1000 * kilobytes * miss, uplink=spec)
-    write_fits(root, {folder_name(name): RowFit(method, 1000 * kilobytes, spec)})
-    for folder in map(RunFolder, (root / folder_name(name)).iterdir()):
-        rounds = folder.read_rounds()
-        folder.write_rounds([x | {"num_replies": min(x["round"], 1)} for x in rounds])
+from tests.support.reports import PLAIN, write_fitted, write_row
 
 
 @pytest.fixture
@@ -132,3 +121,9 @@ def test_the_protocol_names_the_rows_that_differ(two_rows):
     assert "for 2 epochs with SGD (batch size 16, learning rate 0.1). For fast," in text
     assert "learning rate 0.3, momentum 0.9" in text
     assert "For identity(), the downlink is not compressed." in text
+
+
+def test_the_protocol_names_the_decay_and_the_clipping(tmp_path):
+    write_row(tmp_path, "a", {0: 0.5}, **{"lr-decay": 0.998, "max-grad-norm": 10.0})
+    text = describe_protocol(read_rows(tmp_path).own)
+    assert "rate 0.1 times 0.998 per round, gradients clipped to norm 10)" in text

@@ -10,9 +10,9 @@ from matplotlib import rc_context
 from matplotlib.image import imread
 
 from fl_lowrank.compare.drawing import Curve
+from fl_lowrank.compare.traffic_figure import plot_traffic
 from simulations.report.figures import write_traffic
 from simulations.report.summary import Summary
-from simulations.report.traffic_figure import plot_traffic
 
 SPEC = "strategy=a.py:Lookahead, md_weighted_greedy(fraction=0.15, limit=1.0) >> f16()"
 

@@ -7,8 +7,10 @@ from pathlib import Path
 
 from rich.console import Console
 
+from fl_lowrank.compare.equal_bytes.fitting import RowFit
 from simulations.config import default_run_config
 from simulations.report.main import write_report
+from simulations.storage.fits import write_fits
 from simulations.storage.results import RunFolder, folder_name, write_names
 
 PLAIN = "identity()"
@@ -32,6 +34,18 @@ def write_row(root, name, by_seed, *, rounds=2, counts=(), size=100, **settings)
         partition = {"test_class_counts": counts} if counts else {}
         (path / "config.json").write_text(json.dumps({"run_config": config}))
         (path / "partition.json").write_text(json.dumps(partition))
+
+
+def write_fitted(root, method, kilobytes, by_seed, miss=1.0, **swept):
+    """Write a row of ``--uplink-bytes``, whose value for ``?`` is its size."""
+    values = (f"{key}={value}" for key, value in swept.items())
+    name = ", ".join([f"{method} for {kilobytes} kB", *values])
+    spec = method.replace("?", str(kilobytes))
+    write_row(root, name, by_seed, size=1000 * kilobytes * miss, uplink=spec, **swept)
+    write_fits(root, {folder_name(name): RowFit(method, 1000 * kilobytes, spec)})
+    for folder in map(RunFolder, (root / folder_name(name)).iterdir()):
+        rounds = folder.read_rounds()
+        folder.write_rounds([x | {"num_replies": min(x["round"], 1)} for x in rounds])
 
 
 def report(root: Path) -> tuple[str, dict[str, dict]]:

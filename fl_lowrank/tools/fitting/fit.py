@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from operator import itemgetter
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,7 @@ from ...model.exact_arrays import split_lossy_and_exact
 from ...parsing.templates import Template, parse_template
 from ...parsing.values import parse_int
 from ...runtime.default_device import cpu_by_default
-from ...wire.payloads import layout_of
+from ...wire.payloads import Layout, layout_of
 from .replay import Replay, Update
 from .search import Search
 
@@ -109,7 +110,7 @@ def fit_size(
     if not 0 < num_bytes < math.inf:
         msg = f"fit_size: expected a positive num_bytes, found {num_bytes}"
         raise SettingError(msg)
-    clients, exact_bytes = select_compressed(updates)
+    clients, exact_bytes = _select_compressed(updates)
     if num_rounds is None:
         num_rounds = max(map(len, clients))
     num_rounds = parse_int("fit_size", "num_rounds", num_rounds, least=1)
@@ -136,9 +137,9 @@ def fit_size(
     return Fit(str(template.fill(value)), value, size)
 
 
-def select_compressed(
+def _select_compressed(
     updates: Sequence[Sequence[Mapping[str, Any]]],
-) -> tuple[list[list[Update]], int]:
+) -> tuple[list[list[Update]], float]:
     """Return the arrays that a run compresses, and the bytes of an update's others."""
     if (
         not updates
@@ -150,19 +151,21 @@ def select_compressed(
             f"{updates!r:.60}; write [[update]] for a single update"
         )
         raise InputError(msg)
-    first = {name: torch.as_tensor(x) for name, x in updates[0][0].items()}
-    lossy, exact = split_lossy_and_exact(layout_of(first))
-    clients: list[list[Update]] = [
-        [
-            {
-                n: torch.as_tensor(x[n]).detach().to("cpu", t.dtype)
-                for n, t in lossy.items()
-            }
-            for x in own
-        ]
-        for own in updates
-    ]
-    return clients, sum(first[name].nbytes for name in exact)
+    clients: list[list[Update]] = []
+    exact_bytes = []
+    for own in updates:  # clients may train different arrays
+        first = {name: torch.as_tensor(x) for name, x in own[0].items()}
+        lossy, exact = split_lossy_and_exact(layout_of(first))
+        clients.append([_convert(update, lossy) for update in own])
+        exact_bytes.append(sum(first[name].nbytes for name in exact))
+    return clients, fmean(exact_bytes)
+
+
+def _convert(update: Mapping[str, Any], layout: Layout) -> Update:
+    return {
+        name: torch.as_tensor(update[name]).detach().to("cpu", t.dtype)
+        for name, t in layout.items()
+    }
 
 
 def _calibrate(

@@ -47,7 +47,9 @@ class Replay:
         total = 0
         for step, rounds in enumerate(self._group_rounds()):
             codec = ModelCodec(spec.at(rounds[len(rounds) // 2]))
-            memory, to_send = feedback.prepare(memory, _select_update(updates, step))
+            update = _select_update(updates, step)
+            update = {name: x.contiguous() for name, x in update.items()}
+            memory, to_send = feedback.prepare(memory, update)
             data, state = codec.encode(to_send, state, rng.stream(0, client, step))
             if feedback.has_memory:
                 memory = feedback.after(memory, codec.decode(data, layout))

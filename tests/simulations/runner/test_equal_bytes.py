@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from fl_lowrank.compare.equal_bytes import fitting
 from fl_lowrank.simulations import load_results
-from simulations.runner import fitting, pilot
+from simulations.runner import pilot
 from simulations.runner.in_process import train_over_loopback
 from simulations.storage.fits import read_fits
 from simulations.storage.results import RunFolder
@@ -22,8 +23,12 @@ TOPK = "--uplink topk(fraction=?)"
 def _run_pilots_in_this_process(monkeypatch):
     def run_in_parallel(queue, on_round, slots, execute):
         for run in queue:
-            train_over_loopback(run.num_clients, run.settings, **execute.keywords)
+            execute(run)
 
+    def run_in_process(run):
+        train_over_loopback(run.num_clients, run.settings)
+
+    monkeypatch.setattr(pilot, "run_in_process", run_in_process)
     monkeypatch.setattr(pilot, "run_in_parallel", run_in_parallel)
 
 
@@ -96,6 +101,7 @@ def test_a_row_that_misses_is_corrected_and_repeated_once(simulate, monkeypatch)
         (TOPK, "the ? needs a size"),
         ("--uplink sign() --uplink-bytes 1kB", "expected an --uplink with a ?"),
         (f"{TOPK} --uplink-bytes much", "expected a size such as 2kB"),
+        (f"{TOPK} --uplink-bytes 2Mb", "b may mean bits, so write B for bytes"),
         (f"{TOPK} --uplink-bytes 0", "expected a size such as 2kB"),
         ("--uplink top(fraction=?) --uplink-bytes 1kB", "unknown compressor"),
         (f"{TOPK} --uplink-bytes 1kB --write-app app", "only if this command trains"),

@@ -1,0 +1,1 @@
+"""``--uplink-bytes`` of both commands: sizes, the pilot, the fits and their figure."""

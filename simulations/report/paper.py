@@ -1,0 +1,52 @@
+"""A folder's results as the rows of a paper's table and figure."""
+
+from collections.abc import Sequence
+
+from fl_lowrank.compare.paper_rows import Metric, PaperRow, PaperRows, Result
+
+from .baseline import COMPRESSION_SETTINGS
+from .differences import find_baseline, name_baseline, subtract_baseline
+from .summary import METRIC_NAMES, Summary, choose_metrics
+from .sweep import list_swept_values, split_facets
+
+
+def list_paper_rows(summaries: Sequence[Summary]) -> PaperRows:
+    """Return the rows; the first swept setting of the task gives the columns."""
+    metrics = list(map(_describe_metric, choose_metrics(summaries)))
+    rows = []
+    for summary in summaries:
+        baseline, facets = find_baseline(summary, summaries), split_facets(summary)
+        row = PaperRow(
+            summary.name,
+            method=facets.method,
+            heading=facets.heading,
+            num_seeds=len(summary.runs),
+            baseline=baseline.name if baseline else None,
+            results={x: _read_result(summary, summaries, x.key) for x in metrics},
+            message_bytes=summary.message_bytes,
+            bytes_up=summary.bytes_up,
+            bytes_down=summary.bytes_down,
+            target=summary.fit.target if summary.fit else None,
+            is_uncompressed=summary.is_uncompressed,
+            sweep=facets.sweep,
+        )
+        rows.append(row)
+    # A preset is a method, since it names the rows of the default uplink.
+    swept = (key for key in list_swept_values(summaries) if key != "preset")
+    column = min(swept, key=COMPRESSION_SETTINGS.__contains__, default="")
+    has_baseline = any(row.baseline for row in rows)
+    return PaperRows(
+        rows, metrics, name_baseline(summaries) if has_baseline else "", column
+    )
+
+
+def _describe_metric(key: str) -> Metric:
+    if key == "loss":
+        return Metric(key, METRIC_NAMES[key], "nats")
+    return Metric(key, METRIC_NAMES[key], "%", factor=100, digits=2)
+
+
+def _read_result(summary: Summary, summaries: Sequence[Summary], key: str) -> Result:
+    found = subtract_baseline(summary, summaries, key)
+    difference = (found.mean, found.interval) if found else (None, None)
+    return Result(*summary.describe_result(key), *difference)

@@ -1,0 +1,47 @@
+"""Ratios count against an app that sends frozen parameters once, and never back."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from fl_lowrank.simulations import load_results
+from simulations.report.protocol import describe_protocol
+from simulations.report.rows import read_rows
+
+MODEL = """
+from torch import nn
+
+def build(num_classes):
+    base = nn.Linear(64, 512).requires_grad_(False)
+    return nn.Sequential(nn.Flatten(), base, nn.Linear(512, num_classes))
+"""
+FROZEN, TRAINED = 4 * 65 * 512, 4 * 513 * 10
+TASK = (
+    "--engine loopback --device cpu --model frozen.py:build --train-samples 80 "
+    "--num-clients 2 --local-steps 1 --num-rounds 3 --fraction-evaluate 1 --name a"
+)
+
+
+@pytest.mark.quick_cases("identity()")
+@pytest.mark.parametrize("uplink", ["identity()", "none"])
+def test_an_uncompressed_row_shows_no_saving(simulate, uplink):
+    Path("frozen.py").write_text(MODEL)
+    simulate(f"{TASK} --uplink {uplink} --uplink f16()")
+    plain, half = load_results("runs/a")
+    for key in ("uplink_ratio", "downlink_ratio", "total_ratio"):
+        assert plain[key] == pytest.approx(1, abs=0.05)
+    assert 0.7 < plain["total_ratio_with_overhead"] < 1.5
+    # Two clients train and evaluate in three rounds.
+    assert half["uplink_ratio"] * half["uplink_bytes"] == pytest.approx(6 * TRAINED)
+    assert half["uplink_ratio"] == pytest.approx(2, rel=0.05)
+    rows = read_rows(Path("runs/a")).own
+    assert rows[1].total("bytes_down_dense") == pytest.approx(12 * TRAINED + 2 * FROZEN)
+    assert "Frozen parameters are 86.6% of the model's bytes" in describe_protocol(rows)
+
+    for path in Path("runs/a").rglob("config.json"):  # as an earlier release wrote it
+        config = json.loads(path.read_text())
+        del config["frozen"]
+        path.write_text(json.dumps(config))
+    ratio = load_results("runs/a")[1]["uplink_ratio"]
+    assert ratio == pytest.approx(half["uplink_ratio"] * (1 + FROZEN / TRAINED))

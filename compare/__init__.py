@@ -17,6 +17,7 @@ if __name__ == "compare":  # the folder's name in a clone means the same package
 _IMPORTED_FIRST = (
     "fl_lowrank.clients",
     "fl_lowrank.strategies",
+    "fl_lowrank.tools.fitting",
     "fl_lowrank.tools.testing",
 )
 

@@ -8,8 +8,10 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from fl_lowrank.compare.imports import import_compressors
+from fl_lowrank.errors import SettingError
 from fl_lowrank.runtime.user_modules import extend_import_path
 
+from ..errors import SimulationError
 from ..settings.sources import make_absolute
 from .request import Request, join_lists
 
@@ -44,8 +46,11 @@ def import_modules(request: Request) -> None:
     """Make the request's compressors available to spec strings in all processes."""
     for module in request.imports:
         _extend_path(request.start_folder)
-        with chdir(request.start_folder):
-            import_compressors(module)
+        try:
+            with chdir(request.start_folder):
+                import_compressors(module)
+        except SettingError as error:
+            raise SimulationError(str(error)) from error
 
 
 def _name_module(module: str) -> str:

@@ -3,52 +3,58 @@
 All other arguments go to ``fl-lowrank simulate``, as in ``--local-steps 1``. A time is
 the median of the later half of the rounds, without the last one, which evaluates. The
 server's time is that in which no client works. With ``--resume-after``, the default's
-run stops after that round, and is then resumed.
+run is interrupted after that round, and is then resumed.
 """
 
 import argparse
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from benchmarks.round_time import ROOT
+from simulations.experiments import CIFAR_RESNET
 from simulations.storage.results import Round, RunFolder
 
-_ROWS = {"plain Flower": ("--uplink", "none"), "default": ()}
+_DEFAULT = ["cifar-resnet", "--only", "default"]
+#: The experiment has no such row, so its task is spelled out.
+_PLAIN = [f"--{key}={value}" for key, value in CIFAR_RESNET.common.items()]
+_PLAIN += [f"--num-clients={CIFAR_RESNET.num_clients}", "--uplink=none"]
 
 
-def run_rounds(flags: Sequence[str], stops: Sequence[int]) -> list[Round]:
-    """Run the experiment up to each of the ``stops``, and return its rounds."""
+def run_rounds(flags: Sequence[str], resume_after: int = 0) -> list[Round]:
+    """Simulate a task, perhaps with Ctrl-C and a resume, and return its rounds."""
+    options: dict[str, Any] = {"cwd": ROOT, "stdout": sys.stderr}
     with tempfile.TemporaryDirectory() as out:
         command = [sys.executable, "-m", "simulations", "--out", out, "--name", "run"]
-        flags = [
-            "cifar-resnet",
-            "--only",
-            "default",
-            "--evaluate-every",
-            "9999",
-            *flags,
-        ]
-        for stop in stops:
-            words = [*command, *flags, "--num-rounds", str(stop)]
-            subprocess.run(words, cwd=ROOT, stdout=sys.stderr, check=True)
+        folder = RunFolder(Path(out, "run"))
+        if resume_after:
+            with subprocess.Popen([*command, *flags], **options) as process:
+                while (
+                    process.poll() is None and len(folder.read_rounds()) <= resume_after
+                ):
+                    time.sleep(1.0)
+                process.send_signal(signal.SIGINT)
             flags = ["--resume"]
-        return RunFolder(Path(out, "run")).read_rounds()[1:]
+        subprocess.run([*command, *flags], check=True, **options)
+        return folder.read_rounds()[1:]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print a row for each run."""
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--num-rounds", type=int, default=30)
-    parser.add_argument("--resume-after", type=int, metavar="ROUND")
+    parser.add_argument("--resume-after", type=int, default=0, metavar="ROUND")
     args, flags = parser.parse_known_args(arguments)
     print("| Run | Round (s) | Server (s) | Traffic (MB) |\n" + "|---" * 4 + "|")
-    for name, own in _ROWS.items():
-        stops = [args.resume_after] if args.resume_after and not own else []
-        rounds = run_rounds([*flags, *own], [*stops, args.num_rounds])
+    for name, task in ("plain Flower", _PLAIN), ("default", _DEFAULT):
+        words = [*task, "--evaluate-every=9999", f"--num-rounds={args.num_rounds}"]
+        rounds = run_rounds([*words, *flags], args.resume_after * (task is _DEFAULT))
         later = rounds[len(rounds) // 2 : -1]
         seconds = median(x["seconds"] for x in later)
         server = median(x["seconds"] - x["waiting_seconds"] for x in later)

@@ -10,8 +10,8 @@ of the checkpoint's references, as a multiple of the model's size.
 
 ``python -m benchmarks.fleet small`` and ``large`` time the server for 0.1 and 5.8
 million weights, with all clients and with sampled ones, beside plain Flower. These are
-wall times per round, in the last five of 15 rounds, so they need idle cores. The server
-runs on one thread and on two. A client's time is for one, and includes its training.
+wall times per round, in the last six of 15 rounds, so they need idle cores. The server
+has one thread and two in turn. A client has one, and its time includes its training.
 """
 
 import argparse
@@ -166,7 +166,7 @@ def measure(fleet: Fleet, variant: Variant, seed: int = 0) -> Measurement:
 def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) -> None:
     """Print a row for plain Flower, each checkout and replays, per fleet."""
     print(
-        "| Clients | Library | Server (s) | On two threads (s) | Client (s) "
+        "| Clients | Library | Server (s) | With two threads (s) | Client (s) "
         "| Stored (MB) | Uplink ratio | Downlink ratio | Total ratio | Accuracy |\n"
         + "|---" * 10
         + "|"
@@ -177,30 +177,21 @@ def _print_loads(fleets: Sequence[SampledFleet], seed: int, commit: str | None) 
             tasks.mkdir(exist_ok=True)
             shutil.copy(sampling.__file__, tasks)
         for fleet in fleets:
-            plain = _measure_loads(ROOT, fleet, seed, compressed=False)
+            plain = measure_load_in(ROOT, fleet, seed, compressed=False)
             _print_load(fleet, "plain Flower", plain, plain)
             for label, folder in checkouts.items():
-                found = _measure_loads(folder, fleet, seed, compressed=True)
+                found = measure_load_in(folder, fleet, seed, compressed=True)
                 _print_load(fleet, label, found, plain)
             if fleet.cohort < fleet.num_clients:
-                own = _measure_loads(ROOT, fleet, seed, compressed=True, replays=True)
+                own = measure_load_in(ROOT, fleet, seed, compressed=True, replays=True)
                 _print_load(fleet, "replays=True", own, plain)
 
 
-def _measure_loads(
-    checkout: Path, fleet: SampledFleet, seed: int, **options: bool
-) -> list[Load]:
-    return [measure_load_in(checkout, fleet, seed, n, **options) for n in (1, 2)]
-
-
-def _print_load(
-    fleet: SampledFleet, label: str, loads: Sequence[Load], plain_loads: Sequence[Load]
-) -> None:
-    (found, threaded), plain = loads, plain_loads[0]
+def _print_load(fleet: SampledFleet, label: str, found: Load, plain: Load) -> None:
     total = (plain.bytes_up + plain.bytes_down) / (found.bytes_up + found.bytes_down)
     print(
         f"| {fleet.cohort} of {fleet.num_clients:,} | {label} "
-        f"| {found.server_seconds:.2f} | {threaded.server_seconds:.2f} "
+        f"| {found.server_seconds:.2f} | {found.threaded_seconds:.2f} "
         f"| {found.client_seconds:.2f} "
         f"| {found.stored_bytes / 1e6:.0f} | {plain.bytes_up / found.bytes_up:.1f}x "
         f"| {plain.bytes_down / found.bytes_down:.1f}x | {total:.1f}x "

@@ -16,7 +16,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -39,9 +38,13 @@ class SampledFleet(NamedTuple):
 
 
 class Load(NamedTuple):
-    """The figures of a run. Times are means over the last third of the rounds."""
+    """The figures of a run. Times are means over the last six rounds.
+
+    The server has one thread and two in turn, which changes no byte. Clients have one.
+    """
 
     server_seconds: float
+    threaded_seconds: float
     client_seconds: float
     stored_bytes: int
     bytes_up: int
@@ -67,8 +70,10 @@ def measure_load(
     client_seconds = list[float]()
 
     def time_client(message: Message, context: Context, call_next: Any) -> Message:
-        begin = time.perf_counter()
+        begin, threads = time.perf_counter(), torch.get_num_threads()
+        torch.set_num_threads(1)
         reply = call_next(message, context)
+        torch.set_num_threads(threads)
         client_seconds.append(time.perf_counter() - begin)
         return reply
 
@@ -92,7 +97,8 @@ def measure_load(
 
     def end_round(round_: int, arrays: ArrayRecord) -> None:
         nonlocal begin
-        if 3 * round_ > 2 * fleet.num_rounds:
+        torch.set_num_threads(1)
+        if round_ > max(fleet.num_rounds - 6, 0):
             on_server = time.perf_counter() - begin - sum(client_seconds)
             seconds.append((on_server, sum(client_seconds) / fleet.cohort))
         if compressed:
@@ -102,6 +108,7 @@ def measure_load(
             model.load_state_dict(arrays.to_torch_state_dict())
             scores.append(federation.score(model))
         client_seconds.clear()
+        torch.set_num_threads(1 + (fleet.num_rounds - round_) % 2)
         begin = time.perf_counter()
 
     grid = LoopbackGrid(app, fleet.num_clients, raise_errors=True)
@@ -110,17 +117,19 @@ def measure_load(
     strategy.start(grid, initial, fleet.num_rounds, evaluate_fn=end_round)
     gc.unfreeze()
     sizes = max(stored_bytes), grid.bytes_up, grid.bytes_down
-    return Load(*np.mean(seconds, axis=0), *sizes, fmean(scores))
+    server, client = zip(*reversed(seconds), strict=True)
+    times = fmean(server[1::2]), fmean(server[::2]), fmean(client)
+    return Load(*times, *sizes, fmean(scores))
 
 
 def measure_load_in(
-    checkout: Path, fleet: SampledFleet, seed: int, threads: int, **options: bool
+    checkout: Path, fleet: SampledFleet, seed: int, **options: bool
 ) -> Load:
-    """Call `measure_load` with the library of a checkout, on so many threads."""
+    """Call `measure_load` with the library of a checkout."""
     command = [sys.executable, "-P", __file__, json.dumps([fleet, seed, options])]
     variables = os.environ | {
         "PYTHONPATH": str(checkout),
-        "OMP_NUM_THREADS": str(threads),
+        "OMP_NUM_THREADS": "1",
     }
     output = subprocess.check_output(command, env=variables)
     return Load(*json.loads(output.splitlines()[-1]))

@@ -2,7 +2,6 @@
 
 import numpy as np
 import pytest
-from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
@@ -202,15 +201,15 @@ def test_a_legacy_strategy_declares_a_restart(feedback):
     class Retraining(legacy_runs.Counting):
         def aggregate_fit(self, server_round, results, failures):
             parameters, metrics = super().aggregate_fit(server_round, results, failures)
-            arrays = parameters_to_ndarrays(parameters)
+            arrays = legacy_runs.parameters_to_ndarrays(parameters)
             app.models.append(dict(zip(app.initial, arrays, strict=True)))
             if server_round == 3:
                 strategy.restart()
                 arrays = [*app.edit(app.models[-1], 4, 0).values()]
-            return ndarrays_to_parameters(arrays), metrics
+            return legacy_runs.ndarrays_to_parameters(arrays), metrics
 
     app.models.append(app.initial)
-    initial = ndarrays_to_parameters([*app.initial.values()])
+    initial = legacy_runs.ndarrays_to_parameters([*app.initial.values()])
     inner = Retraining(initial_parameters=initial, fraction_evaluate=0.0)
     strategy = Compressed(inner, feedback=feedback, seed=0)
     legacy_runs.train(strategy, legacy_runs.wrapped(Client), 5)

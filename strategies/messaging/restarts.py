@@ -55,6 +55,9 @@ class RestartTracker:
     has_several : bool
         Whether the run has shown several models at a time, or in turns. An earlier
         model then restarts only the clients that have trained a later one.
+    exact : set of str
+        The arrays that all replies of the last round have sent without loss. They are
+        often recomputed, and so may take an earlier value without a restart.
     is_declared, was_declared : bool
         Whether the app has declared that its next model restarts the training, and
         whether such a model has ever been placed.
@@ -68,6 +71,7 @@ class RestartTracker:
     has_several: bool = False
     is_declared: bool = False
     was_declared: bool = False
+    exact: set[str] = field(default_factory=set)
     _num_series: int = 1
     _round: int = 0
     _places: dict[str, Place] = field(default_factory=dict)  # of that round's models
@@ -145,9 +149,11 @@ class RestartTracker:
         self.series[series] = dict(others[-_MAX_OTHER_ARRAYS:]) | new
 
     def _find_position(self, target: Target, moves: Mapping[str, float]) -> int:
-        changed = [name for name in target.lossy if moves.get(name) != 0.0]
+        names = [name for name in target.lossy if name not in self.exact]
+        changed = [name for name in names if moves.get(name) != 0.0]
+        moves = {name: moves[name] for name in names if name in moves}
         if self.has_several:  # the others may be fixed heads, which return in turns
-            main = select_largest(target, self.trained.intersection(target.lossy))
+            main = select_largest(target, self.trained.intersection(names))
             moves = {name: moves[name] for name in main if name in moves}
         return self.known.find_position(target, changed, moves, self.latest.position)
 
@@ -200,6 +206,7 @@ class RestartTracker:
             "several": self.has_several,
             "is_declared": self.is_declared,
             "was_declared": self.was_declared,
+            "exact": sorted(self.exact),
             "num_series": self._num_series,
         }
 
@@ -215,6 +222,7 @@ class RestartTracker:
             stored["several"],
             stored["is_declared"],
             stored["was_declared"],
+            set(stored["exact"]),
             stored["num_series"],
         )
 

@@ -150,3 +150,12 @@ def test_a_personal_layer_may_differ_in_shape_between_clients() -> None:
     np.testing.assert_allclose(arrays["w"].numpy(), 4 * normal(9, 60, 50), atol=1e-5)
     assert arrays["head"].shape == (60, 50)
     assert lines == []
+
+
+@pytest.mark.parametrize("names", [["w"], ["w", "sum"]], ids=["new", "placeholder"])
+def test_a_recomputed_array_that_repeats_is_no_restart(names: list[str]) -> None:
+    """A restart would make clients forget that the array must be lossless."""
+    mean = np.mean([normal(i, 60, 50) for i in range(NUM_CLIENTS)], axis=0)
+    for num_rounds in 5, 6:
+        *_, arrays = run(sums, names, num_rounds, uplink=f"*: {SPARSE}")
+        np.testing.assert_allclose(arrays["sum"].numpy(), mean, atol=1e-6)

@@ -17,6 +17,7 @@ from fl_lowrank.downlink.message import Broadcast
 from fl_lowrank.errors import SettingError
 from fl_lowrank.legacy import wire
 from fl_lowrank.strategies import Compressed, CompressedGrid
+from fl_lowrank.strategies.messaging.restarts import RestartTracker
 from fl_lowrank.tools.testing import LoopbackGrid
 from fl_lowrank.wire.payloads import layout_of
 from fl_lowrank.wire.requests import REQUEST_KEY
@@ -99,8 +100,10 @@ def run_legacy_api(received, **settings):
 @pytest.mark.parametrize("settings", [{}, {"replays": True}])
 @pytest.mark.ci
 def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
-    front_end, settings
+    front_end, settings, monkeypatch
 ):
+    if settings:  # unrelated models look like a restart, after which nobody joins
+        monkeypatch.setattr(RestartTracker, "restarts", lambda *_: False)
     received = [[] for _ in range(6)]
     if front_end == "legacy":
         run_legacy_api(received, downlink=SPEC, **settings)

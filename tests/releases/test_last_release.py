@@ -101,12 +101,8 @@ def test_sites_refuse_an_old_server(
     api: str, old: OldPeer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     sites = Sites(tmp_path, old, ())
-    if api == "message":
-        with pytest.raises(RuntimeError, match=f"(?s)ProtocolError.*{ADVICE}"):
-            old.run_server(SERVERS[api], sites.deliver, PERSONAL[api], NUM_ROUNDS)
-    else:  # a legacy run only warns
+    with pytest.raises(RuntimeError, match=f"(?s)ProtocolError.*{ADVICE}"):
         old.run_server(SERVERS[api], sites.deliver, PERSONAL[api], NUM_ROUNDS)
-        assert any(ADVICE in text for text in old.take_warnings())
     for site in ALL_SITES:
         check_refused(sites.exchanges, site)
     check_refusal_logged(caplog, fl_lowrank.__version__)

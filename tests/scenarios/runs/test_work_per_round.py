@@ -91,7 +91,7 @@ def test_a_round_does_each_step_once(num_shards, tmp_path, monkeypatch) -> None:
     assert usual == {
         "analyses": num_shards * num_messages,
         "encodings": num_shards * num_messages,
-        "fingerprints": num_messages,
+        "fingerprints": num_messages + 2,  # and one array in two dtypes, for restarts
         "rule checks": NUM_ARRAYS * (num_messages + NUM_CLIENTS),  # and step-aheads
         "reads": 3 * NUM_CLIENTS,  # the reference in both messages, the residual once
         "writes": NUM_CLIENTS + 1,  # the clients of a machine share their reference

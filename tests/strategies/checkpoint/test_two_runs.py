@@ -115,7 +115,8 @@ def test_the_earlier_run_leaves_the_first_save_of_its_successor_alone(tmp_path):
     assert unfinished.exists()
 
 
-def test_the_earlier_run_leaves_the_state_of_simulated_clients(tmp_path):
+def test_the_earlier_run_leaves_the_state_of_simulated_clients(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     path, folder = tmp_path / "run.ckpt", locate_folder(RUN_ID)
     folder.mkdir(parents=True)
     grid = Federation().grid

@@ -63,10 +63,14 @@ def _keep_subnormals(stack: ExitStack) -> None:
     """
     torch.set_flush_denormal(False)
     stack.callback(torch.set_flush_denormal, True)
-    threads = torch.get_num_threads()
+    stack.callback(limit_threads, torch.get_num_threads())
+    limit_threads(1)
+
+
+def limit_threads(count: int) -> None:
+    """Limit PyTorch's threads for the calling thread alone, where that is possible."""
     for limit in find_thread_limiters():
-        limit(1)
-        stack.callback(limit, threads)
+        limit(count)
 
 
 @cache

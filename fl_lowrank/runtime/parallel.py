@@ -14,7 +14,7 @@ from threading import local
 
 import torch
 
-from .default_device import cpu_by_default, find_thread_limiters
+from .default_device import cpu_by_default, find_thread_limiters, limit_threads
 
 _AHEAD_BYTES = 2**28  # RAM limit for results that are not yet consumed
 #: The limit for workers that cannot be restricted to a share of PyTorch's threads.
@@ -80,11 +80,11 @@ def use_serial_operators() -> Iterator[None]:
     """
     outer, threads = _thread.cores, torch.get_num_threads()
     _thread.cores = outer or threads
-    _limit_threads(1)
+    limit_threads(1)
     try:
         yield
     finally:
-        _limit_threads(threads)
+        limit_threads(threads)
         _thread.cores = outer
 
 
@@ -109,9 +109,4 @@ def _set_up_worker(num_threads: int, is_grad_enabled: bool) -> None:
     """Give a new thread its share of PyTorch's threads, and the caller's grad mode."""
     torch.set_grad_enabled(is_grad_enabled)
     torch.get_num_threads()  # a thread's first call would overwrite the limits
-    _limit_threads(num_threads)
-
-
-def _limit_threads(count: int) -> None:
-    for limit in find_thread_limiters():
-        limit(count)
+    limit_threads(num_threads)

@@ -73,8 +73,8 @@ def read_pilot(folder: Path, message_bytes: float) -> Pilot:
             "are sent exactly"
         )
     lines = (folder / _MESSAGES).read_text("utf-8").splitlines()
-    sizes, feedbacks = zip(*map(json.loads, lines), strict=True)
-    return Pilot(updates, max(message_bytes - fmean(sizes), 0.0), feedbacks[-1])
+    sizes, methods = zip(*map(json.loads, lines), strict=True)
+    return Pilot(updates, max(message_bytes - fmean(sizes), 0.0), methods[-1])
 
 
 def _list_clients(folder: Path) -> list[Path]:

@@ -62,7 +62,7 @@ class KnownModels:
         if self.by_model:
             position = max(last_position, *self.by_model.values()) + 1
             names = select_largest(target, changed)
-        else:  # nobody knows yet which arrays will be trained
+        else:  # it is not yet known which arrays will be trained
             position, names = last_position, list(target.lossy)
 
         digests = list[str]()

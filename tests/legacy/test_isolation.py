@@ -102,7 +102,7 @@ def run_legacy_api(received, **settings):
 def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
     front_end, settings, monkeypatch
 ):
-    if settings:  # unrelated models look like a restart, after which nobody joins
+    if settings:  # unrelated models look like a restart, after which no client joins
         monkeypatch.setattr(RestartTracker, "restarts", lambda *_: False)
     received = [[] for _ in range(6)]
     if front_end == "legacy":

@@ -5,10 +5,10 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.feedback_state.server import RESTARTED
+from fl_lowrank.feedback_state.client import RESTARTED
 from fl_lowrank.strategies import Compressed, CompressedGrid, Moments
 from fl_lowrank.tools.testing import LoopbackGrid
-from tests.support import legacy_runs, moments_runs
+from tests.support import legacy_runs, legacy_secure, moments_runs
 from tests.support.federations import Federation, draw, read, take_step
 from tests.support.small_runs import Killed, logged, partition_of, record_of
 
@@ -170,6 +170,64 @@ def test_a_declared_restart_leaves_no_trace(name):
     assert np.array_equal(*(run.received[r, 0]["frozen"] for r in (3, 4)))
 
 
+def retrain_with_warm_starts(secret, rounds, feedback):
+    """Return the last model of a run whose abandoned rounds depend on a secret."""
+
+    def train(model, client, round_):
+        step = draw(client, round_, secret if round_ < rounds[-1] else 0)
+        return {"w": model["w"] + 0.01 * step}
+
+    def edit(model, round_, client):
+        if client == 0 and round_ in rounds:
+            run.wrapper.restart()
+        return perturb(run.initial) if round_ in rounds else model
+
+    run = Federation(train=train, edit=edit)
+    settings = {"uplink": "*: powersgd(rank=2)", "downlink": None, "feedback": feedback}
+    return run.run(rounds[-1] + 1, **settings).models[-1]["w"]
+
+
+@pytest.mark.parametrize("rounds", [(3,), (2, 3)], ids=["once", "twice"])
+@pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
+@pytest.mark.quick_cases("plain-once", "ef-twice")
+def test_no_warm_start_survives_a_restart(feedback, rounds):
+    first, second = (retrain_with_warm_starts(x, rounds, feedback) for x in (1, 2))
+    assert np.array_equal(first, second)
+
+
+def test_without_feedback_only_a_lost_reply_repeats_a_restart():
+    def train(model, client, round_):
+        if (round_, client) == (2, 1):
+            raise ValueError("out of memory")
+        return take_step(model, client, round_)
+
+    def edit(model, round_, client):
+        if (round_, client) == (2, 0):
+            run.wrapper.restart()
+        if (round_, client) == (3, 0):
+            run.wrapper.evict(*run.wrapper.ledger.clients)
+        return model
+
+    run = Federation(train=train, edit=edit)
+    run.grid.raise_errors = False
+    run.run(4, feedback="plain")
+    assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[2], [2, 3]]
+
+
+def test_a_restart_reaches_every_grid_of_a_strategy():
+    class InRegions(FedAvg):
+        def start(self, north, south, arrays):
+            for _ in range(2):
+                strategy.restart()
+                for grid in north, south:
+                    arrays = super().start(grid, arrays, 1).arrays
+
+    regions = Federation(), Federation()
+    strategy = Compressed(InRegions(fraction_evaluate=0.0), seed=0)
+    strategy.start(*(x.grid for x in regions), record_of(w=draw(0)))
+    assert [x.list_rounds(restarts) for x in regions] == [[1], [1]]
+
+
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.quick_cases("ef")
 def test_a_loop_declares_a_restart_on_its_grid(feedback):
@@ -215,6 +273,33 @@ def test_a_legacy_strategy_declares_a_restart(feedback):
     legacy_runs.train(strategy, legacy_runs.wrapped(Client), 5)
     assert inner.counts == [(3, 0)] * 5
     assert measure_trace(app) < 1e-4
+
+
+@pytest.mark.ci
+def test_a_restart_under_secure_aggregation_sends_the_model_whole():
+    app, received = retrain(perturb), {}
+
+    def work(arrays, client, round_):
+        model = received[round_, client] = dict(zip(app.initial, arrays, strict=True))
+        return [*app.train(model, client, round_).values()]
+
+    class Retraining(legacy_secure.Recording):
+        def aggregate_fit(self, server_round, results, failures):
+            parameters, metrics = super().aggregate_fit(server_round, results, failures)
+            arrays = legacy_runs.parameters_to_ndarrays(parameters)
+            app.models.append(dict(zip(app.initial, arrays, strict=True)))
+            if server_round == 3:
+                strategy.restart()
+                arrays = [*app.edit(app.models[-1], 4, 0).values()]
+            return legacy_runs.ndarrays_to_parameters(arrays), metrics
+
+    app.models.append(app.initial)
+    app.received = received
+    inner = Retraining([*app.initial.values()])
+    strategy = Compressed(inner, seed=0)
+    legacy_secure.federate(work, 5, inner=inner, wrap=lambda _: strategy)
+    assert begins_anew(app, 4, 0)
+    assert not begins_anew(app, 5, 0)
 
 
 @pytest.mark.ci

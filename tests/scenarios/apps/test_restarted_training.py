@@ -9,7 +9,8 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.compat.checkpoints import upgrade_checkpoint
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.feedback import named
-from fl_lowrank.feedback_state.server import RESTARTED, ServerFeedbackState
+from fl_lowrank.feedback_state.client import RESTARTED
+from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.flower.model import Model
 from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.strategies.messaging.restarts import RestartTracker

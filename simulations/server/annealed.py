@@ -67,8 +67,9 @@ class Annealed(Compressed):
         The devices on which clients have trained; the reader may empty it.
     num_lost : int
         The requested updates that were missing or rejected; the reader may reset it.
-    waiting_seconds : float
-        The time for which the last round has waited for its clients to train.
+    waiting_seconds : float, optional
+        The time for which the last round has waited for its clients to train; None for
+        a strategy with its own loop, such as FedBuff.
     """
 
     def __init__(self, inner: Strategy, settings: Settings, **options: Any) -> None:
@@ -76,7 +77,7 @@ class Annealed(Compressed):
         self.array_bytes: dict[str, int] = {}
         self.devices: set[str] = set()
         self.num_lost = 0
-        self.waiting_seconds = 0.0
+        self.waiting_seconds: float | None = None
         self._sent_at = 0.0
         self._settings = settings
         self._model = ArrayRecord()

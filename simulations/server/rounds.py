@@ -122,7 +122,8 @@ class RoundRecorder:
             entry["devices"] = sorted(self._strategy.devices)
             entry[NUM_SERVED] = len(self._strategy.ledger.clients)
             entry["num_lost"] = self._strategy.num_lost
-            entry["waiting_seconds"] = self._strategy.waiting_seconds
+            if self._strategy.waiting_seconds is not None:
+                entry["waiting_seconds"] = self._strategy.waiting_seconds
             entry |= self._strategy.describe_references()
             if self._strategy.devices and not self._has_logged_devices:
                 self._has_logged_devices = True

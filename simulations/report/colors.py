@@ -21,7 +21,7 @@ def choose_colors(rows: Sequence[Summary]) -> dict[str, str]:
     """
     methods = [split_facets(row).method for row in rows]
     if is_tradeoff(rows):
-        methods = [_find_family(row) or x for row, x in zip(rows, methods, strict=True)]
+        methods = [find_family(row) or x for row, x in zip(rows, methods, strict=True)]
     if len(set(methods)) == 1 and not any(row.fit for row in rows):
         methods = [row.name for row in rows]
     fixed = {PRESETS: DEFAULT_COLOR}
@@ -59,6 +59,7 @@ def place_row(row: Summary) -> tuple[str, str] | None:
     return family, is_alone[1] if is_alone else name
 
 
-def _find_family(row: Summary) -> str:
+def find_family(row: Summary) -> str:
+    """Return the name of a row's line in ``tradeoff``; empty if it has none."""
     place = place_row(row)
     return place[0] if place else ""

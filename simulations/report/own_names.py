@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..errors import SimulationError
 from ..storage.results import LABELS_FILE
+from .colors import find_family, is_tradeoff
 from .summary import Summary
 from .sweep import split_sweep
 
@@ -28,7 +29,8 @@ def rename_rows(root: Path, rows: Sequence[Summary]) -> tuple[list[Summary], str
         _check_distinct(renamed)
     except SimulationError as error:
         return list(rows), f"Warning: {path} is ignored: {error}"
-    known = {*labels, *filter(None, map(_find_method, rows))}
+    families = map(find_family, rows) if is_tradeoff(rows) else ()
+    known = {*labels, *map(_find_method, rows), *families} - {""}
     if unknown := [label for label in names if label not in known]:
         return renamed, (
             f"Warning: no row has the label {' or '.join(map(_quote, unknown))} of "
@@ -38,7 +40,8 @@ def rename_rows(root: Path, rows: Sequence[Summary]) -> tuple[list[Summary], str
 
 
 def _rename_row(row: Summary, names: Mapping[str, str]) -> Summary:
-    """Apply a row's own name, or else that of its method."""
+    """Apply a row's own name, or else that of its method; and that of its family."""
+    row = replace(row, family_name=names.get(find_family(row), ""))
     name, method = names.get(row.label), _find_method(row)
     if method in names:
         row = replace(row, method_name=names[method])

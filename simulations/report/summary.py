@@ -72,8 +72,9 @@ class Summary:
         The row's label, if `name` is the user's own from labels.json; otherwise empty.
     fit : RowFit, optional
         What ``--uplink-bytes`` has fitted the row's uplink to.
-    method_name : str
-        The user's own name for the row's method; empty for none.
+    method_name, family_name : str
+        The user's own names for the row's method, and for its line in ``tradeoff``;
+        empty for none.
     chosen_as : str
         The value of ``--baseline``, if that names this row; otherwise empty.
     """
@@ -91,6 +92,7 @@ class Summary:
     renamed_from: str = ""
     fit: RowFit | None = None
     method_name: str = ""
+    family_name: str = ""
     chosen_as: str = ""
 
     @property

@@ -69,7 +69,7 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
     for summary in summaries:
         if place := place_row(summary):
             groups.setdefault(split_label(summary.label)[1], []).append(summary)
-            colors[place[0]] = by_row[summary.name]
+            colors[summary.family_name or place[0]] = by_row[summary.name]
     written: list[Path] = []
     for number, (variant, rows) in enumerate(groups.items(), 1):
         metric = choose_metrics(rows)[-1]
@@ -98,7 +98,7 @@ def _collect_lines(
             family, label = place
             label = row.name if row.renamed_from else label
             point = Point(label, row.bytes_up / 1e6, found.mean, found.standard_error)
-            lines.setdefault(family, []).append(point)
+            lines.setdefault(row.family_name or family, []).append(point)
     return lines
 
 

@@ -61,11 +61,12 @@ def test_the_stored_baseline_and_the_overview_take_names(tmp_path, figures, caps
 def test_a_renamed_row_keeps_its_place_in_the_tradeoff(tmp_path, figures):
     for row in EXPERIMENTS["tradeoff"].runs({}, None):
         write_row(tmp_path, row.setting, {0: 0.5}, uplink=row.settings.uplink)
-    write_labels(tmp_path, {"uncompressed": "FedAvg", "default": NAME})
-    report(tmp_path)
+    write_labels(tmp_path, {"uncompressed": "FedAvg", "default": NAME, "top-k": NAME})
+    assert "Warning" not in report(tmp_path)[0]
     baseline, *families = read_legend(figures["tradeoff.pdf"])
     assert baseline.startswith("FedAvg (test accuracy 50.0%")
     assert len(families) == 5
+    assert families[-1] == NAME
     points = [text.get_text() for text in figures["tradeoff.pdf"].axes[0].texts]
     assert set(points[:3]) == {"compact", NAME, "precise"}
 

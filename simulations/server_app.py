@@ -4,6 +4,7 @@ import logging
 import random
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from flwr.app import ArrayRecord, Context
@@ -27,6 +28,7 @@ from .messages.connecting import wait_for_clients
 from .messages.task_messages import TaskGrid
 from .messages.task_spec import TaskSpec
 from .models.state import describe_frozen
+from .report.frozen import FROZEN_NOTE, count_traffic
 from .server.ignored_settings import find_ignored_settings
 from .server.partition_log import describe_data, list_limited_classes
 from .server.preflight import check_task, decide_task
@@ -67,9 +69,7 @@ def run_federated(grid: Grid, settings: Settings) -> Result:
             asked = parse_run_arguments(settings.decentralised, settings.out)
             checkpoint = Path(settings.checkpoint) if settings.checkpoint else None
             return run_decentralised(grid, asked, settings.timeout, checkpoint)
-        option = "initial-model='seed'" if is_deployed() else "--initial-model seed"
-        with overrides.activate(replace(overrides.active, initial_model_option=option)):
-            return _run(grid, settings, folder)
+        return _run(grid, settings, folder)
     except Exception as error:
         folder.write_error(error)
         raise
@@ -109,15 +109,21 @@ def _run(grid: Grid, settings: Settings, folder: RunFolder) -> Result:
         rounds.resume_from(done)
     if is_deployed() and is_source(settings.strategy):
         randomize_generators()  # every client knows the seed, and could remove noise
-    result = strategy.start(
-        grid=grid,
-        initial_arrays=initial,
-        num_rounds=settings.num_rounds,
-        timeout=settings.timeout,
-        evaluate_fn=rounds.close,
-        resume=before,
-        evict=settings.evict,
-    )
+    option = "initial-model='seed'" if is_deployed() else "--initial-model seed"
+    own = replace(overrides.active, initial_model_option=option)
+    if frozen:
+        logger.info("%s", FROZEN_NOTE)
+        own = replace(own, count_traffic=partial(count_traffic, frozen))
+    with overrides.activate(own):
+        result = strategy.start(
+            grid=grid,
+            initial_arrays=initial,
+            num_rounds=settings.num_rounds,
+            timeout=settings.timeout,
+            evaluate_fn=rounds.close,
+            resume=before,
+            evict=settings.evict,
+        )
     rounds.complete()
     # A user's strategy need not return metrics.
     if not result.train_metrics_clientapp and not strategy.ledger.has_usable_reply():

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .ledger import Ledger
+    from .reporting.formatting import Traffic
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,9 @@ class ServerOverrides:
     initial_model_option : str
         The app's own option with which clients build the initial model. If there is
         one, the log advises that option instead of code.
+    count_traffic : callable, optional
+        Takes a ledger, and returns the bytes on which the log's ratios rest. It is for
+        an app whose messages hold more than an ordinary app would send.
     """
 
     clock: Callable[[], float] = lambda: time.time()
@@ -47,6 +51,7 @@ class ServerOverrides:
     ] = lambda wrapper, name, method: method
     on_auto_change: Callable[[bool], None] = lambda is_lossless: None
     initial_model_option: str = ""
+    count_traffic: Callable[[Ledger], Traffic] | None = None
 
 
 #: Not a context variable, since Flower and the app start threads of their own.

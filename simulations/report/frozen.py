@@ -4,8 +4,12 @@ The simulation's messages hold the whole model. An ordinary app sends frozen par
 once to each client and never back, so their other copies must not count as savings.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
+
+from fl_lowrank.strategies import Ledger
+from fl_lowrank.strategies.reporting.formatting import Traffic
 
 from ..storage.results import FROZEN, NUM_SERVED, Round
 
@@ -15,6 +19,7 @@ FROZEN_NOTE = (
     "Uncompressed traffic is counted as in an ordinary app, which sends the frozen "
     "parameters once to each client, and never back."
 )
+_SENT_KEYS = {"up": ["bytes_up"], "down": ["bytes_down", "bytes_down_evaluate"]}
 
 
 def measure_frozen_share(config: Mapping[str, Any]) -> float:
@@ -48,10 +53,7 @@ def discount_frozen(rounds: Sequence[Round], config: Mapping[str, Any]) -> list[
     is_plain = {
         direction: total(*keys) - total(f"bytes_{direction}_moments")
         >= sum(read_models(entry, direction) for entry in rounds)
-        for direction, keys in (
-            ("up", ["bytes_up"]),
-            ("down", ["bytes_down", "bytes_down_evaluate"]),
-        )
+        for direction, keys in _SENT_KEYS.items()
     }
     discounted, num_served = [], 0
     for entry in map(dict, rounds):
@@ -69,6 +71,19 @@ def discount_frozen(rounds: Sequence[Round], config: Mapping[str, Any]) -> list[
                     _discount_sent(entry, direction, extra, share)
         discounted.append(entry)
     return discounted
+
+
+def count_traffic(frozen: Mapping[str, Any], ledger: Ledger) -> Traffic:
+    """Count a run's bytes for its log, as `discount_frozen` does for the report."""
+    sums = Counter({NUM_SERVED: len(ledger.clients)})
+    for entry in ledger.rounds():
+        sums.update({k: int(x) for k, x in entry.items() if k.startswith("bytes_")})
+    (total,) = discount_frozen([sums], {FROZEN: frozen})
+    up, down = (
+        (round(sum(total[key] for key in keys)), round(total[f"bytes_{name}_dense"]))
+        for name, keys in _SENT_KEYS.items()
+    )
+    return up, down
 
 
 def _discount_sent(entry: Round, direction: str, extra: float, share: float) -> None:

@@ -6,6 +6,10 @@ from typing import NamedTuple
 NOTABLE_NETWORK_SHARE = 0.8
 
 
+#: For the uplink and the downlink: the bytes as sent, and with plain Flower.
+type Traffic = tuple[tuple[int, int], tuple[int, int]]
+
+
 class NetworkTraffic(NamedTuple):
     """Estimated bytes on the network. ``plain`` is plain Flower's total, or else 0."""
 
@@ -14,16 +18,22 @@ class NetworkTraffic(NamedTuple):
     plain: int
 
 
+def format_ratios(up: tuple[int, int], down: tuple[int, int]) -> str:
+    """Compare each direction's bytes as sent and with plain Flower, and their sums."""
+    return (
+        f"Clients sent {_format_traffic(*up)} and received {_format_traffic(*down)}; "
+        f"overall compression ratio {_format_ratio(up[0] + down[0], up[1] + down[1])}"
+    )
+
+
 def format_summary(
     up: tuple[int, int], down: tuple[int, int], network: NetworkTraffic
 ) -> str:
     """Describe a run, given each direction's bytes as sent and with plain Flower."""
     sent, plain = up[0] + down[0], up[1] + down[1]
     text = (
-        f"Clients sent {_format_traffic(*up)} and received {_format_traffic(*down)}; "
-        f"overall compression ratio {_format_ratio(sent, plain)}. Estimated traffic "
-        f"including Flower's overhead: {format_size(network.up)} up, "
-        f"{format_size(network.down)} down"
+        f"{format_ratios(up, down)}. Estimated traffic including Flower's overhead: "
+        f"{format_size(network.up)} up, {format_size(network.down)} down"
     )
     total = network.up + network.down
     if network.plain and network.plain / total < NOTABLE_NETWORK_SHARE * (plain / sent):

@@ -1,6 +1,8 @@
 """Ratios count against an app that sends frozen parameters once, and never back."""
 
 import json
+import logging
+import re
 from pathlib import Path
 
 import pytest
@@ -25,7 +27,8 @@ TASK = (
 
 @pytest.mark.quick_cases("identity()")
 @pytest.mark.parametrize("uplink", ["identity()", "none"])
-def test_an_uncompressed_row_shows_no_saving(simulate, uplink):
+def test_an_uncompressed_row_shows_no_saving(simulate, uplink, caplog):
+    caplog.set_level(logging.INFO, "flwr")
     Path("frozen.py").write_text(MODEL)
     simulate(f"{TASK} --uplink {uplink} --uplink f16()")
     plain, half = load_results("runs/a")
@@ -38,6 +41,11 @@ def test_an_uncompressed_row_shows_no_saving(simulate, uplink):
     rows = read_rows(Path("runs/a")).own
     assert rows[1].total("bytes_down_dense") == pytest.approx(12 * TRAINED + 2 * FROZEN)
     assert "Frozen parameters are 86.6% of the model's bytes" in describe_protocol(rows)
+    ratios = re.findall(r"overall compression ratio ([\d.]+)x", caplog.text)
+    expected = [plain["total_ratio"], half["total_ratio"]]
+    assert sorted(map(float, ratios)) == pytest.approx(expected, abs=0.06)
+    (promised,) = re.findall(r"raises the overall ratio to about (\d+)x", caplog.text)
+    assert int(promised) < 10  # 34 if the frozen parameters count
 
     for path in Path("runs/a").rglob("config.json"):  # as an earlier release wrote it
         config = json.loads(path.read_text())

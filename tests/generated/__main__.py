@@ -108,6 +108,8 @@ def main() -> int:
     torch.set_num_threads(1)
     warnings.simplefilter("error")
     gc.freeze()  # Flower runs the collector when it converts arrays
+    # Hypothesis then cannot see who holds its own generator.
+    warnings.filterwarnings("ignore", "It looks like `register_random`")
     with mock.patch.object(os, "fsync", id), suppress(KeyboardInterrupt):
         for batch, (apps, size) in enumerate(_list_batches()):
             left = arguments.count - soak.tally.num_apps

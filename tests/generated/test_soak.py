@@ -1,0 +1,28 @@
+"""The commands of ``make soak`` run in processes of their own."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("module", "summary"),
+    [
+        ("tests.generated", "1 federations"),
+        ("tests.generated.secure", "secure federations: 1"),
+    ],
+)
+def test_the_command_checks_a_federation(module: str, summary: str) -> None:
+    result = subprocess.run(
+        [sys.executable, "-m", module, "--count", "1", "--seed", "one"],
+        cwd=Path(__file__).parents[2],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert summary in result.stdout.splitlines()

@@ -91,7 +91,8 @@ def test_a_large_neighbor_is_searched_in_part_and_only_if_used(tmp_path, monkeyp
 @pytest.mark.slow
 def test_closures_are_compared_even_if_a_run_crashes(tmp_path, monkeypatch):
     def client_fn(context):
-        if max(os.listdir(tmp_path / "out" / "logs")).startswith("2-"):
+        latest = max(tmp_path.glob("out/logs/*"), key=os.path.getmtime)
+        if latest.name.startswith("default-"):
             os._exit(7)
         return Client(context).to_client()
 

@@ -85,20 +85,40 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Iterator[None]:
-    """Mark the cases of a test as ``ci``, except those that ``quick_cases`` names."""
+    """Divide the cases of a test among the tiers, as its marks ask."""
     cases = yield
-    if isinstance(cases, list) and (mark := cases[0].get_closest_marker("quick_cases")):
-        ids = [case.callspec.id for case in cases]
-        if unknown := set(mark.args).difference(ids):
-            pytest.fail(
-                f"{cases[0].originalname}: expected quick_cases to name some of {ids}, "
-                f"found {sorted(unknown)}; update the mark.",
-                pytrace=False,
-            )
-        for case in cases:
-            if case.callspec.id not in mark.args:
-                case.add_marker(pytest.mark.ci)
+    if isinstance(cases, list):
+        if mark := cases[0].get_closest_marker("quick_cases"):
+            _keep_quick_cases(cases, mark.args)
+        if mark := cases[0].get_closest_marker("ci_sample"):
+            _keep_ci_sample(cases, *mark.args)
     return cases
+
+
+def _keep_quick_cases(cases: list[pytest.Function], quick: tuple[str, ...]) -> None:
+    """Mark the cases as ``ci``, except those with the given IDs."""
+    ids = [case.callspec.id for case in cases]
+    if unknown := set(quick).difference(ids):
+        pytest.fail(
+            f"{cases[0].originalname}: expected quick_cases to name some of {ids}, "
+            f"found {sorted(unknown)}; update the mark.",
+            pytrace=False,
+        )
+    for case in cases:
+        if case.callspec.id not in quick:
+            case.add_marker(pytest.mark.ci)
+
+
+def _keep_ci_sample(cases: list[pytest.Function], size: int) -> None:
+    """Mark the cases that CI would run as ``slow``, except for a fixed sample."""
+    in_ci = [
+        case
+        for case in cases
+        if case.get_closest_marker("ci") and not case.get_closest_marker("slow")
+    ]
+    random.Random(cases[0].originalname).shuffle(in_ci)
+    for case in in_ci[size:]:
+        case.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(

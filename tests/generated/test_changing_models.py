@@ -31,6 +31,7 @@ ROUNDS = st.builds(
 )
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end):
     @settings(

@@ -71,6 +71,7 @@ def test_lossless_runs_equal_plain_flower(front_end: str) -> None:
     assert tally.checks["lossless is plain"]
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("feedback", ["ef21", "diana(rate=0.5)"])
 def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
@@ -81,6 +82,7 @@ def test_the_server_estimates_the_mean(feedback: str, memory: str) -> None:
     assert tally.checks["one mean"]["estimate"]
 
 
+@pytest.mark.ci_sample(4)
 @pytest.mark.parametrize("rule", APPS_BY_RULE)
 def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     tally = Tally()
@@ -89,6 +91,7 @@ def test_a_sample_reaches_the_rule_and_has_all_properties(rule: str) -> None:
     assert tally.reasons[rule]
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("label", APPS_BY_CHECK)
 def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None:
     tally = Tally()
@@ -96,6 +99,7 @@ def test_a_sample_tries_the_guarantee_and_has_all_properties(label: str) -> None
     assert any(counts[label] for counts in tally.checks.values())
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("name", APPS_OUT_OF_STEP)
 def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     tally = Tally()
@@ -103,6 +107,7 @@ def test_clients_that_are_out_of_step_have_all_properties(name: str) -> None:
     assert tally.checks["every client"]
 
 
+@pytest.mark.ci_sample(6)
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("label", FLEET_CHOICES)
 def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> None:
@@ -112,6 +117,7 @@ def test_fleets_that_change_have_all_properties(label: str, front_end: str) -> N
     assert any(counts[label] for counts in tally.checks.values())
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_a_large_fleet_has_all_properties(front_end: str) -> None:
     tally = Tally()
@@ -132,6 +138,7 @@ def test_late_clients_have_all_properties() -> None:
     assert len(tally.checks["late clients catch up"]) == 3
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("kind", TROUBLES)
 def test_apps_recover_from_their_own_troubles(kind: str) -> None:
     tally = Tally()

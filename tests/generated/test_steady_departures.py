@@ -98,6 +98,7 @@ def run_loop(nodes: Departures, style: str, **settings) -> list[int]:
     return sizes
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(
     ("style", "answers", "settings"),
     [

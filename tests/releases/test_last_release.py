@@ -151,6 +151,7 @@ def list_delivery_kinds(path: Path) -> list[str]:
     return [key.partition(" ")[2] for key in keys]
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("old", COMMITS, indirect=True)
 @pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
 def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(

@@ -89,6 +89,7 @@ def backdate():
     ],
 )
 @pytest.mark.quick_cases("--uplink powersgd(rank=2)")
+@pytest.mark.ci_sample(3)
 def test_a_stop_between_rounds_changes_no_bit(flags, simulate):
     flags = f"{SAMPLED} {flags}"
     simulate(f"{flags} --name whole")

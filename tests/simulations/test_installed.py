@@ -89,7 +89,7 @@ def test_a_vendored_copy_has_no_simulations(strangers_python):
     assert "has no simulations: run pip install" in text
 
 
-@pytest.mark.ci(minutes=1)
+@pytest.mark.slow(minutes=1)
 def test_the_wheel_simulates_a_users_files_on_ray(strangers_python):
     simulate(strangers_python, f"{TASK} --num-rounds 2")
     _, _, accuracy = read_accuracies()

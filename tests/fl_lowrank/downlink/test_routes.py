@@ -114,6 +114,7 @@ def test_a_resume_without_references_costs_first_messages(damage, tmp_path):
 
 
 @pytest.mark.ci
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(7))
 @pytest.mark.parametrize("replays", [True, False])
 def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tmp_path):

@@ -27,6 +27,7 @@ def check_theme(theme: str, count: int, *, compresses: bool = True) -> Counter[s
     return sum((check_app(app, compresses=compresses) for app in apps), Counter())
 
 
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("theme", THEMES)
 def test_each_mean_is_within_its_error_or_warns(theme: str) -> None:
     checks = check_theme(theme, 12 if theme == "anything" else 5)

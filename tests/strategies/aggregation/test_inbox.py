@@ -184,6 +184,7 @@ INCONSISTENT_CLIENTS: dict[str, tuple[str, str, Mod]] = {
 
 
 @pytest.mark.ci
+@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("name", INCONSISTENT_CLIENTS)
 def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -> None:

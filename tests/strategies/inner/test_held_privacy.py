@@ -112,6 +112,7 @@ def list_runs():
 
 @pytest.mark.parametrize(("front_end", "kind", "way"), list(list_runs()))
 @pytest.mark.quick_cases("Compressed-ServerSideFixedClipping-nested")
+@pytest.mark.ci_sample(20)
 def test_the_way_of_holding_changes_neither_model_nor_bytes(front_end, kind, way):
     model, sizes = observe(front_end, kind, way)
     expected_model, expected_sizes = observe(front_end, kind, "strategy")

@@ -135,6 +135,7 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("where", ["context", "file"])
 @pytest.mark.usefixtures("both_shard_sizes")
 @pytest.mark.parametrize("replays", [False, True])

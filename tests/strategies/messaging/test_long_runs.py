@@ -24,6 +24,7 @@ def record_broadcasts(nodes):
 
 
 @pytest.mark.ci
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("style", ["together", "one by one", "resumed"])
 def test_no_number_of_references_causes_first_messages(tmp_path, style):
     nodes = LoopbackGrid(app_of(shrink), 20)

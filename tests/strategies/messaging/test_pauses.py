@@ -101,6 +101,7 @@ def is_orthogonal(q):
 
 
 @pytest.mark.ci
+@pytest.mark.ci_sample(10)
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 @pytest.mark.parametrize("num_rounds", [1, 2, 3, *range(8, 41)])
 def test_an_app_that_tolerates_no_error_ends_with_a_valid_model(

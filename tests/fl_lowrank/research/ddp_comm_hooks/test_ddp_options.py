@@ -102,6 +102,7 @@ def measure_lost_gradients(
     return lost - torch.stack(list(state.state_dict()["mean"]["memory"].values()))
 
 
+@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}], ids=str)
 @pytest.mark.parametrize("accumulation", ["", "no_sync", "synchronized"])
 def test_no_gradient_of_an_idle_parameter_is_lost(

@@ -132,6 +132,7 @@ def test_a_loop_with_a_silent_client_has_all_properties() -> None:
     assert tally.checks["quiet rounds are cheap"]
 
 
+@pytest.mark.slow
 def test_late_clients_have_all_properties() -> None:
     tally = Tally()
     check_sample(partial(check_app, tally=tally), draw_late_apps(), 20, "late")

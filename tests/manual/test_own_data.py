@@ -85,7 +85,7 @@ def test_a_recipe_learns(prepare, num_clients, tmp_path):
     assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.6
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_first_command_reaches_the_stated_accuracy(capsys):
     arguments = read_arguments(prepare_npz())
     (run,), root = arguments.runs, arguments.root

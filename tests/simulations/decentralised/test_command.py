@@ -214,7 +214,7 @@ def fail_in_two_ways(settings: DecentralisedSettings) -> None:
     run_named(settings)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_other_jobs_finish_after_an_error_or_the_death_of_a_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

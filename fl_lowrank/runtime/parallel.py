@@ -24,6 +24,8 @@ _MAX_UNLIMITED_WORKERS = 2
 class _ThreadState(local):
     #: The cores that a thread's workers may use, within `use_serial_operators`.
     cores = 0
+    #: False within `use_calling_thread`.
+    may_start_workers = True
 
 
 _thread = _ThreadState()
@@ -55,7 +57,7 @@ def map_in_threads[Item, Result](
     count = min(threads, _AHEAD_BYTES // max(num_bytes, 1), most or threads)
     if count > _MAX_UNLIMITED_WORKERS and not find_thread_limiters():
         count = _MAX_UNLIMITED_WORKERS
-    if count <= 1:
+    if count <= 1 or not _thread.may_start_workers:
         yield from map(function, items)
         return
     ahead: deque[Future[Result]] = deque()
@@ -86,6 +88,20 @@ def use_serial_operators() -> Iterator[None]:
     finally:
         limit_threads(threads)
         _thread.cores = outer
+
+
+@contextmanager
+def use_calling_thread() -> Iterator[None]:
+    """Let `map_in_threads` start no thread, as work on a GPU requires.
+
+    cuBLAS keeps a workspace on the GPU for each thread that has used it, and PyTorch's
+    first call of CUDA's linear algebra fails if two threads make it at once.
+    """
+    outer, _thread.may_start_workers = _thread.may_start_workers, False
+    try:
+        yield
+    finally:
+        _thread.may_start_workers = outer
 
 
 @contextmanager

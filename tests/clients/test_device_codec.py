@@ -1,27 +1,25 @@
-"""Clients compress on the GPU if that is faster, and produce the same messages."""
+"""Clients compress on the GPU if an update is large, and produce the same messages."""
 
-from collections import Counter
+import threading
 
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
-from benchmarks.gpu import draw_matrix, measure_uplink
+from benchmarks.gpu import draw_matrix
 from fl_lowrank import Marginals, ModelCodec, received
-from fl_lowrank.clients import CompressionMod, device_codec
+from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients.device_codec import (
     GPU_FAILED,
     DeviceCodec,
     check_gpu,
-    is_faster_on_gpu,
 )
 from fl_lowrank.errors import InputError, SettingError
 from fl_lowrank.model.codec import layout_of
+from fl_lowrank.model.lazy import provide
 from fl_lowrank.rng import Rng
-from fl_lowrank.wire.payloads import num_bytes
 from fl_lowrank.wire.requests import TRAIN, Request
-from tests.support.simulated_gpu import SimulatedGpu, on_gpu
+from tests.support import simulated_gpu
+from tests.support.simulated_gpu import OnGpu, SimulatedGpu, on_gpu
 from tests.support.small_runs import logged
 
 needs_no_gpu = pytest.mark.skipif(torch.cuda.is_available(), reason="has a CUDA device")
@@ -36,15 +34,14 @@ def layers(count: int, numel: int) -> dict[str, torch.Tensor]:
     return {str(i): torch.zeros(1).expand(numel) for i in range(count)}
 
 
-def test_only_large_updates_are_faster_on_a_gpu(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
-    assert is_faster_on_gpu(layers(62, 180_000))  # as ResNet-18
-    assert not is_faster_on_gpu(layers(10, 6_000))  # as LeNet
-    assert not is_faster_on_gpu(layers(300, 100))
-    monkeypatch.setattr(torch, "get_num_threads", lambda: 64)
-    assert not is_faster_on_gpu(layers(62, 180_000))
+def test_auto_takes_the_gpu_only_for_large_updates(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    codec = DeviceCodec(make_request("f16()"), "auto")
+    assert codec._takes_gpu(layers(62, 180_000))  # as ResNet-18
+    assert not codec._takes_gpu(layers(10, 6_000))  # as LeNet
+    assert not codec._takes_gpu(layers(300, 100))
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: False)
+    assert not codec._takes_gpu(layers(62, 180_000))
 
 
 def test_devices_are_checked() -> None:
@@ -94,56 +91,51 @@ def test_gpu_and_cpu_messages_decode_to_the_same_update(spec: str) -> None:
         torch.testing.assert_close(found["cuda"], found["cpu"], atol=1e-4, rtol=1e-3)
 
 
-class CountingMode(TorchDispatchMode):
-    """Counts what operators ask of a GPU; the dispatcher sees each kernel's call."""
-
-    #: Operators whose result, or its size, the CPU must know at once.
-    WAITS = ("_local_scalar_dense", "nonzero", "equal", "_linalg_eigh", "cholesky_ex")
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.counts = Counter()
-
-    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        result = func(*args, **(kwargs or {}))
-        inputs, outputs = (
-            [x for x in tree_leaves(tree) if isinstance(x, torch.Tensor)]
-            for tree in (args, result)
-        )
-        if func.is_view or not any(x.is_cuda for x in inputs + outputs):
-            return result
-        name = func.overloadpacket.__name__
-        if name in ("_to_copy", "copy_") and not all(
-            x.is_cuda for x in inputs + outputs
-        ):
-            self.counts["bytes"] += outputs[0].nbytes
-            self.counts["waits"] += not outputs[0].is_cuda
-        else:
-            self.counts["kernels"] += 1
-            self.counts["waits"] += name.endswith(self.WAITS)
-        return result
-
-
 @pytest.mark.gpu
-def test_the_estimate_matches_what_the_default_uplink_asks_of_a_gpu(monkeypatch):
-    encode, pairs = DeviceCodec.encode, []
+@pytest.mark.parametrize("spec", ["waterfill(nmse=0.05)", "powersgd(rank=2)"])
+def test_encoding_leaves_no_memory_on_the_gpu(spec, four_threads):
+    update = {str(i): draw_matrix(Rng(i), 1200, 1200) for i in range(4)}  # two shards
+    torch.nn.Linear(64, 64).cuda()(torch.ones(64, 64).cuda()).sum().backward()
+    torch.cuda.empty_cache()
+    before = torch.cuda.memory_allocated(), torch.cuda.memory_reserved()
+    with logged() as lines:
+        DeviceCodec(make_request(spec), "cuda").encode(update, {}, Rng(1))
+    assert not lines
+    assert torch.cuda.memory_allocated() <= before[0]
+    assert torch.cuda.memory_reserved() <= before[1]
 
-    def count(codec, update, *arguments):
-        with CountingMode() as mode:
-            encoded = encode(codec, update, *arguments)
-        num_tensors = device_codec.count_tensors(layout_of(update))
-        assumed = {
-            "kernels": device_codec.KERNELS_PER_TENSOR * num_tensors,
-            "waits": device_codec.WAITS_PER_TENSOR * num_tensors,
-            "bytes": device_codec.TRANSFERS * num_bytes(layout_of(update)),
-        }
-        pairs.append((dict(mode.counts), assumed))
-        return encoded
 
-    monkeypatch.setattr(DeviceCodec, "encode", count)
-    measure_uplink("cuda")
-    counted, assumed = pairs[-1]
-    assert counted == pytest.approx(assumed, rel=0.25)
+@pytest.fixture
+def four_threads():
+    threads = torch.get_num_threads()
+    torch.set_num_threads(4)
+    yield
+    torch.set_num_threads(threads)
+
+
+@pytest.mark.parametrize("through_mod", [True, False])
+@pytest.mark.parametrize("spec", ["waterfill(nmse=0.05)", "powersgd(rank=2)"])
+def test_no_other_thread_touches_the_gpu(monkeypatch, four_threads, spec, through_mod):
+    threads, run = set(), simulated_gpu._run
+
+    def record_thread(*arguments):
+        threads.add(threading.current_thread())
+        return run(*arguments)
+
+    def on_gpu_lazily(tensors):
+        return provide(layout_of(tensors), lambda name: OnGpu(tensors[name]))
+
+    monkeypatch.setattr(simulated_gpu, "_run", record_thread)
+    monkeypatch.setattr("fl_lowrank.clients.device_codec._on_gpu", on_gpu_lazily)
+    monkeypatch.setenv("FL_LOWRANK_SHARD_BYTES", "20000")
+    update = {str(i): draw_matrix(Rng(i), 60, 70) for i in range(3)}
+    with SimulatedGpu(), logged() as lines:
+        if through_mod:
+            DeviceCodec(make_request(spec), "cuda").encode(update, {}, Rng(1))
+        else:
+            ModelCodec(spec).encode(on_gpu(update), {}, Rng(1))
+    assert not lines
+    assert threads == {threading.current_thread()}
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,9 @@ EXACT = (
     "tensor_train(rank=2)",
     "rotated(identity())",
 )
+#: A sum of n terms errs by at most n times float32's unit roundoff, and the longest
+#: sums over `low_rank_tensor` have 6 * 30 terms.
+MAX_SQUARED_ERROR = (6 * 30 * torch.finfo(torch.float32).eps / 2) ** 2
 
 
 @pytest.fixture
@@ -53,7 +56,13 @@ def test_guarantees_hold_with_reduced_matmul_precision(spec: str, device: str) -
     payload, _ = compressor.encode(x, state, rng.stream(2))
     y = decoders.decode(payload)
     error = (y.double() - x.double()).square().sum() / x.double().square().sum()
-    assert float(error) < 1e-11  # TF32 gives 1e-7
+    assert float(error) < MAX_SQUARED_ERROR
+
+
+def test_operands_rounded_to_tf32_exceed_the_limit() -> None:
+    x = low_rank_tensor("cpu")
+    rounded = x.half().float()  # float16 has the 11 significant bits of TF32
+    assert (rounded - x).square().sum() / x.square().sum() > 100 * MAX_SQUARED_ERROR
 
 
 @pytest.mark.usefixtures("_reduced_matmul_precision")

@@ -22,7 +22,7 @@ class ClientOverrides:
         the annotation cannot name it.
     on_update : callable
         Observes each update that a client has compressed. Takes the client's Context,
-        the request, the update without its residual, and the reply.
+        the request, the update without its residual and its decay, and the reply.
     """
 
     checks_deadlines: bool = True

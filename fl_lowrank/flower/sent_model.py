@@ -1,7 +1,9 @@
 """The model of a request, and the layout of a reply to that request."""
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -11,9 +13,11 @@ from numpy.typing import NDArray
 
 from ..errors import WireError
 from ..model.codec import Layout
+from ..model.decay import Decays, apply_decay, name_decays
 from ..model.exact_arrays import split_lossy_and_exact
 from ..plan.facts import NameFacts, Patterns, matches
 from ..plan.rules import ArrayPlan, Mode, Reason, plan_by_name
+from ..plan.values import compute_squared_norm
 from ..wire.manifest import Manifest, Record
 from ..wire.payloads import TensorLayout
 from ..wire.requests import Reply
@@ -42,6 +46,8 @@ class ReplyLayout:
         contains.
     plans : Mapping
         The plans of all arrays.
+    decays : Mapping
+        See `SentModel.read_base`.
     """
 
     manifest: Manifest
@@ -50,6 +56,7 @@ class ReplyLayout:
     lossy: Layout
     exact: Layout
     plans: Mapping[str, ArrayPlan]
+    decays: Decays
 
     def dtype_and_shape(self, name: str) -> tuple[str, tuple[int, ...]]:
         """Return the dtype and shape of an array that is new or has changed them."""
@@ -145,13 +152,46 @@ class SentModel(Model):
         strange |= manifest.renamed.keys() - listed
         strange |= manifest.complex - manifest.new.keys()
         strange |= manifest.widened - (widened.keys() - manifest.new.keys())
+        decays = name_decays(manifest.decays, lossy)
+        strange |= {n for n in decays if n in manifest.new or plans[n].base is None}
         if strange:
             msg = (
                 f"reply: its manifest does not match the model in {sorted(strange)[:3]}"
             )
             raise WireError(msg)
         exact = {n: t for n, t in exact.items() if n not in unchanged}
-        return ReplyLayout(manifest, records, layout, lossy, exact, plans)
+        return ReplyLayout(manifest, records, layout, lossy, exact, plans, decays)
+
+    def read_base(
+        self, parts: ReplyLayout, name: str, where: slice | NDArray[np.int64]
+    ) -> NDArray[np.float64]:
+        """Return some flat entries of the array to which a reply's update is added.
+
+        That is the array that was sent, times the reply's decay factor. It is zero for
+        a delta, and for a new array.
+        """
+        x = self.views.get(name)
+        if x is None or parts.plans[name].base is None:
+            x = np.broadcast_to(0.0, parts.layout[name].numel)
+        # Reshaping would copy all of an array in Fortran order, for each slice.
+        flat = x.flat if x.ndim > 1 and not x.flags.c_contiguous else x.reshape(-1)
+        base = flat[where].astype(np.float64)
+        return apply_decay(base, parts.decays.get(name, 0.0), out=base)
+
+    def measure_decays(self, decays: Decays) -> float:
+        """Return how far decay factors move the model, as a norm."""
+        return math.hypot(*(d * self._finite_norms[n] for n, d in decays.items()))
+
+    @cached_property
+    def _finite_norms(self) -> dict[str, float]:
+        """Each array's norm, without the entries that no factor changes."""
+        norms = {}
+        for name, x in self.views.items():
+            square = compute_squared_norm([x]) if x.dtype.kind == "f" else 0.0
+            if not math.isfinite(square):
+                square = compute_squared_norm([x[np.isfinite(x)]])
+            norms[name] = math.sqrt(square)
+        return norms
 
     def find_replaced_arrays(self, parts: ReplyLayout) -> dict[str, NDArray[Any]]:
         """Return the sent array that each array of a reply stands for, by flat name.

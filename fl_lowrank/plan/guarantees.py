@@ -34,8 +34,10 @@ def find_untouched(
     In an array that ``is_rounded`` to 16 bits, most small changes are lost anyway.
     """
     same = np.asarray(before == after)
-    if same.ndim < 2 or not same.any():
+    if same.ndim < 2 or not (count := np.count_nonzero(same)):
         return same
+    if count < min(len(same), same[0].size, _MIN_SCATTERED * same.size):
+        return np.zeros_like(same)  # a large array has a few equal entries by chance
     lines = select_lines(same)
     are_many = np.count_nonzero(same & ~lines) >= _MIN_SCATTERED * (~lines).sum()
     return same if are_many and not is_rounded else lines

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from fl_lowrank.clients.model_delta import compute_update
+from fl_lowrank.clients.model_delta import plan_update
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.conversions import record_of_views
 from fl_lowrank.flower.model import Model
@@ -51,7 +51,7 @@ def plan(
             records["control"] = record_of_views(control)
         models.append(Model(records, *models))
     findings = {} if findings is None else findings
-    result, _ = compute_update(*models, request, findings)
+    result = plan_update(*models, request, findings)
     findings.update(result.planner.collect_findings())
     return result.plans
 
@@ -149,7 +149,7 @@ def test_untrained_rows_get_no_update_if_the_strategy_sees_each_reply(
     sent = Model({"arrays": record_of_views({"w": W})})
     returned = record_of_views({"w": delta if returns_delta else W + delta})
     request = replace(REQUEST, needs_individual_update=True)
-    result, _ = compute_update(sent, Model({"arrays": returned}, sent), request, {})
+    result = plan_update(sent, Model({"arrays": returned}, sent), request, {})
     assert result.planner.is_delta("w") == returns_delta
     np.testing.assert_array_equal(result.find_unchanged("w"), ~is_trained)
 

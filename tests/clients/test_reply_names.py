@@ -14,7 +14,7 @@ from flwr.common import Code, FitIns, FitRes, Parameters, Status, ndarrays_to_pa
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressedClient, CompressionMod
-from fl_lowrank.clients.model_delta import compute_update
+from fl_lowrank.clients.model_delta import plan_update
 from fl_lowrank.clients.moment_exchange import MomentExchange
 from fl_lowrank.errors import InputError
 from fl_lowrank.flower.conversions import record_of_views
@@ -59,7 +59,7 @@ def build_model(arrays, request_model=None):
 
 def plan(sent, returned, personal=(), **options):
     request = replace(REQUEST, personal=tuple(personal), **options)
-    return compute_update(build_model(sent), build_model(returned), request, {})[0]
+    return plan_update(build_model(sent), build_model(returned), request, {})
 
 
 def send(sent, returned, personal, **options):
@@ -205,7 +205,7 @@ def send_records(records, personal):
     received = build_model(NAMED)
     model = Model({k: record_of_views(x) for k, x in records.items()}, received)
     request = replace(REQUEST, personal=personal)
-    return compute_update(received, model, request, {})[0].arrays.after.values()
+    return plan_update(received, model, request, {}).arrays.after.values()
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from tests.generated.app import App
 from tests.generated.checking import Tally, check_app
 from tests.generated.drawing import (
     draw_apps,
+    draw_decaying_apps,
     draw_late_apps,
     draw_ordinary_apps,
     draw_troubled_apps,
@@ -47,6 +48,7 @@ def _list_batches() -> Iterator[tuple[SearchStrategy[App], int]]:
             yield draw_apps(), _BATCH_SIZE
             yield apps, _BATCH_SIZE
             yield draw_limited_apps(), _BATCH_SIZE // 2
+            yield draw_decaying_apps(), _BATCH_SIZE // 2
             yield draw_late_apps(), _BATCH_SIZE // 2
             yield draw_troubled_apps(), _BATCH_SIZE_OF_LONG_APPS
 

@@ -158,6 +158,8 @@ class App(Literal):
     rates : str
         The learning rate: ``constant``, ``decaying``, ``paused`` (0 in round 3), or
         ``by client`` (which is 0 for client 1 in round 2).
+    weight_decay : float
+        The fraction of each weight that an ordinary step of training removes.
     clips : bool
         Whether clients clip their updates to `CLIPPING_NORM`, with ``clipped=True``.
     edit : str
@@ -202,6 +204,7 @@ class App(Literal):
     initial_arrays: str = "none"
     evaluates: bool = False
     rates: str = "constant"
+    weight_decay: float = 0.0
     clips: bool = False
     examples_vary: bool = False
     edit: str = "none"

@@ -240,6 +240,7 @@ def _prepare_step(
     target += 0.03 * _draw_normal(app, x.shape, index, 3, client)
     noise = _draw_normal(app, x.shape, index, 4, client, round_)
     y = x + app.compute_rate(client, round_) * (target - x + 0.01 * noise)
+    y -= app.weight_decay * x
     # A copy of an array that is not returned itself would take over that array's name.
     is_usable = trained and app.arrays[0].select_behavior(client, round_) == "trained"
     first = to_real(trained[0]) if is_usable and app.arrays[0].is_float else y

@@ -28,10 +28,12 @@ from fl_lowrank.clients import (
     FileHome,
     deadlines,
     serving,
+    update_pipeline,
 )
 from fl_lowrank.clients.storage import Home
 from fl_lowrank.feedback_state.client import unpack_pending
 from fl_lowrank.flower.internals import ErrorCode
+from fl_lowrank.model.decay import list_decays
 from fl_lowrank.wire.requests import REQUEST_KEY
 from tests.generated.app import CRASHES, DELAYS, NODE_CHANGES, App
 from tests.generated.behaviors import Model, spoil_model, train_model
@@ -199,9 +201,17 @@ class Clients:
                 restored.update(to_model(arrays))
             return result
 
+        def watch_decays(decays, layout):
+            own = {read_index(name): d for name, d in decays.items() if name in layout}
+            self.record.calls[-1].decays = own
+            return list_decays(decays, layout)
+
         self.homes[node].opened.clear()
         num_calls = len(self.record.calls)
-        with mock.patch.object(serving, "restore_model", watch_model):
+        with (
+            mock.patch.object(serving, "restore_model", watch_model),
+            mock.patch.object(update_pipeline, "list_decays", watch_decays),
+        ):
             yield
         for call in self.record.calls[num_calls:]:
             call.restored = call.received | restored

@@ -119,6 +119,21 @@ def draw_ordinary_apps(**choices: Sequence[Any]) -> st.SearchStrategy[App]:
     return st.builds(replace, _APPS, **drawn).map(make_valid)
 
 
+def draw_decaying_apps() -> st.SearchStrategy[App]:
+    """Draw apps with weight decay, whose first array is large enough for a factor."""
+
+    def add_decay(app: App, decay: float, uplink: str) -> App:
+        first = replace(app.arrays[0], shape=(72, 64))
+        arrays = first, *app.arrays[1:]
+        return make_valid(
+            replace(app, arrays=arrays, weight_decay=decay, uplink=uplink)
+        )
+
+    uplinks = "auto", "waterfill(nmse=0.02)", "waterfill(bytes=2500)"
+    apps = draw_apps() | draw_ordinary_apps(feedback=["ef"])
+    return st.builds(add_decay, apps, _choose(0.05, 0.02), _choose(*uplinks))
+
+
 def draw_late_apps() -> st.SearchStrategy[App]:
     """Draw deployed apps in which a client is late for some rounds in a row."""
 

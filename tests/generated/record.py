@@ -37,6 +37,8 @@ class Call:
         The stored error-feedback state after the call, by the prefix of its keys.
     updated : set of int
         The arrays in the pending update, if the method has a shared vector.
+    decays : dict
+        The decay that the reply declares for some arrays.
     reference : Model
         The stored reference model after the call.
     bytes_down, bytes_up : int
@@ -59,6 +61,7 @@ class Call:
     evicted: set[int] = field(default_factory=set)
     state: dict[str, Model] = field(default_factory=dict)
     updated: set[int] = field(default_factory=set)
+    decays: dict[int, float] = field(default_factory=dict)
     reference: Model = field(default_factory=dict)
     bytes_down: int = 0
     bytes_up: int = 0
@@ -69,6 +72,10 @@ class Call:
     def completed_rounds(self) -> int:
         """The number of rounds that have trained the model of this call."""
         return self.round - bool(self.trained)
+
+    def apply_decays(self, model: Model) -> Model:
+        """Return the bases of the reply's update, at the end that holds this model."""
+        return model | {i: (1.0 - d) * model[i] for i, d in self.decays.items()}
 
     def __str__(self) -> str:
         return f"round {self.round}, client {self.client}"

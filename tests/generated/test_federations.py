@@ -9,6 +9,7 @@ from tests.generated.app import TROUBLES, App, ArraySpec, Mishap
 from tests.generated.checking import PROPERTIES, Tally, check_app
 from tests.generated.drawing import (
     draw_apps,
+    draw_decaying_apps,
     draw_late_apps,
     draw_ordinary_apps,
     draw_troubled_apps,
@@ -61,6 +62,12 @@ def test_a_small_sample_has_all_properties() -> None:
     assert labels >= {"residual", "shared vector", "mean", "delta", "step-ahead"}
     assert tally.checks["the app's records stay"]["second message"]
     assert labels >= {"uplink error", "uplink size", "downlink error", "downlink size"}
+
+
+def test_apps_with_weight_decay_have_all_properties() -> None:
+    tally = Tally()
+    check_sample(partial(check_app, tally=tally), draw_decaying_apps(), 25, "decay")
+    assert any(counts["decay factor"] for counts in tally.checks.values())
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)

@@ -27,8 +27,8 @@ from tests.releases.peers import OldPeer, start_release
 pytestmark = pytest.mark.ci
 
 #: Release 0.22 is the last one whose default downlink stored replays.
-COMMITS = {"0.22": "fe46292", "0.23": "874d9c6", "0.24": "7266d22"}
-PROTOCOLS = {"0.23": 14, "0.24": 15}
+COMMITS = {"0.22": "fe46292", "0.23": "874d9c6", "0.24": "7266d22", "0.25": "b158141"}
+PROTOCOLS = {"0.23": 14, "0.24": 15, "0.25": 16}
 #: The last release that speaks another protocol than this one.
 LAST_RELEASE, LAST_PROTOCOL = max(
     item for item in PROTOCOLS.items() if item[1] != PROTOCOL_VERSION

@@ -105,6 +105,8 @@ def _check_array(app: App, turn: Turn, index: int) -> Iterator[str]:
     elif not app.is_stateful:
         _check_residual(app, turn, index)
         yield "residual"
+        if index in call.decays:
+            yield "decay factor"
 
 
 def _has_rounding_undone(call: Call, index: int) -> bool:
@@ -133,7 +135,8 @@ def _check_residual(app: App, turn: Turn, index: int) -> None:
     before = rate * np.where(waits | ("decay" not in app.feedback), 1.0, 0.5) * stored
     after = rate * read_state(call, index)
     tolerance = compute_rounding(spec, decoded, trained, sent, received, before, after)
-    bases = [(sent, received)]
+    factor = 1.0 - call.decays.get(index, 0.0)
+    bases = [(factor * sent, factor * received)]
     if may_be_delta(app, call, follows_delta=turn.follows_delta):
         bases.append((0.0, 0.0))
     candidates = [to + trained - start + before - after for to, start in bases]

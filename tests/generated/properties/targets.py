@@ -111,9 +111,10 @@ def _compute_exact_reply(app: App, turn: Turn) -> Model:
     """Return the reply that a lossless compressor would give, with the residual."""
     call, exact = turn.call, {}
     decay = 0.5 if "decay" in app.feedback else 1.0
+    sent, received = map(call.apply_decays, (call.sent, call.received))
     for i, trained in call.trained.items():
         residual = decay * call.unit * read_state(turn.last, i)
-        exact[i] = to_real(call.sent[i]) + trained - call.received[i] + residual
+        exact[i] = to_real(sent[i]) + trained - received[i] + residual
     return exact
 
 
@@ -141,7 +142,7 @@ def check_uplink_targets(record: Record) -> Iterator[str]:
         exact = _compute_exact_reply(app, turn)
         decoded = _undo_norm_limit(call, exact) if app.limits_norm else call.decoded
         error = compute_distance(exact, decoded)
-        nmse = error / compute_distance(exact, call.sent)
+        nmse = error / compute_distance(exact, call.apply_decays(call.sent))
         target = _find_uplink_target(app, call.round)
         size = target.compute_size(app)
         messages.append(Measurement(nmse, target.nmse, call.bytes_up, size))

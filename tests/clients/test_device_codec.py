@@ -1,6 +1,8 @@
 """Clients compress on the GPU if an update is large, and produce the same messages."""
 
+import gc
 import threading
+import weakref
 
 import pytest
 import torch
@@ -136,6 +138,36 @@ def test_no_other_thread_touches_the_gpu(monkeypatch, four_threads, spec, throug
             ModelCodec(spec).encode(on_gpu(update), {}, Rng(1))
     assert not lines
     assert threads == {threading.current_thread()}
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("spec", ["waterfill(nmse=0.05)", "powersgd(rank=2)"])
+def test_the_cache_is_emptied_once_no_tensor_is_left(monkeypatch, spec, fails):
+    tensors, left, run = [], [], simulated_gpu._run
+
+    def record_result(*arguments):
+        if fails and len(tensors) > 30:
+            raise torch.cuda.OutOfMemoryError("CUDA out of memory")
+        if isinstance(result := run(*arguments), OnGpu):
+            tensors.append(weakref.ref(result))
+        return result
+
+    def empty_cache():
+        left.append(sum(ref() is not None for ref in tensors))
+        monkeypatch.setattr(simulated_gpu, "_run", run)
+
+    monkeypatch.setattr(simulated_gpu, "_run", record_result)
+    monkeypatch.setattr("fl_lowrank.clients.device_codec._on_gpu", on_gpu)
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda: len(tensors))
+    monkeypatch.setattr(torch.cuda, "empty_cache", empty_cache)
+    update = {str(i): draw_matrix(Rng(i), 60, 70) for i in range(3)}
+    gc.disable()  # a reference cycle would keep its tensors until some later time
+    try:
+        with SimulatedGpu(), logged() as lines:
+            DeviceCodec(make_request(spec), "cuda").encode(update, {}, Rng(1))
+    finally:
+        gc.enable()
+    assert (left, len(lines)) == ([0], fails)
 
 
 @pytest.mark.parametrize(

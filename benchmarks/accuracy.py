@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 
-from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.compare.intervals import compute_standard_error
 from fl_lowrank.downlink.precision import Observations
 
 from .federation import Federation, Outcome, Settings, Task, build_mlp, sgd

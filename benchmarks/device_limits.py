@@ -25,7 +25,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import nn
 
 from fl_lowrank.clients import CompressionMod
-from fl_lowrank.compare.figure_text import describe_seeds
+from fl_lowrank.compare.wording import describe_seeds
 from fl_lowrank.errors import quiet
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
 from fl_lowrank.strategies import Compressed

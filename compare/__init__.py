@@ -24,18 +24,18 @@ _IMPORTED_FIRST = (
 if TYPE_CHECKING:
     from .api import compare_app
     from .comparison import Comparison
-    from .effect import Effect
+    from .judging.effect import Effect
+    from .judging.verdict import Verdict
     from .record import AppError, RunRecord
-    from .verdict import Verdict
 else:
     _import_name = import_on_use(
         __name__,
         {
             "AppError": ".record:AppError",
             "Comparison": ".comparison:Comparison",
-            "Effect": ".effect:Effect",
+            "Effect": ".judging.effect:Effect",
             "RunRecord": ".record:RunRecord",
-            "Verdict": ".verdict:Verdict",
+            "Verdict": ".judging.verdict:Verdict",
             "compare_app": ".api:compare_app",
         },
     )

@@ -21,22 +21,22 @@ from fl_lowrank.runtime import extras
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.reporting.formatting import format_size
 
-from .app import App, pack_app, read_app
 from .comparison import Comparison
-from .configs import read_config, read_node_configs
-from .direction import SIGNS
 from .equal_bytes.sizes import combine_uplinks, parse_sizes, read_template
-from .guard import RUN_VARIABLE
 from .imports import import_compressors
-from .origin import Origin, describe_origin
-from .out_folder import OutFolder, is_result, name_files
-from .progress import show
+from .judging.direction import SIGNS
 from .record import CONTROL, AppError
+from .reporting.text import describe_changes
+from .running.app import App, pack_app, read_app
+from .running.configs import read_config, read_node_configs
+from .running.guard import RUN_VARIABLE
+from .running.progress import show
+from .running.scripts import Scripts, is_script, read_scripts
+from .running.workspace import Workspace
 from .runs import Schedule
-from .scripts import Scripts, is_script, read_scripts
 from .sized_rows import DEFAULT, SizedRows
-from .text import describe_changes
-from .workspace import Workspace
+from .storage.origin import Origin, describe_origin
+from .storage.out_folder import OutFolder, is_result, name_files
 
 #: What precedes and follows the number in a request for more seeds.
 COMMAND = ContextVar("COMMAND", default=("seeds=", ""))

@@ -23,9 +23,9 @@ from fl_lowrank.runtime.system import STOP_SIGNALS
 
 from .api import COMMAND, compare_app
 from .comparison import Comparison
-from .configs import read_config
-from .paper_table import FORMATS
-from .text import list_caveats
+from .paper.table import FORMATS
+from .reporting.text import list_caveats
+from .running.configs import read_config
 
 
 def parse_config(text: str) -> dict[str, Any]:

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from fl_lowrank.errors import SettingError
 
-from . import text
-from .measurements import Measurements
-from .paper import list_paper_rows
-from .paper_table import FORMATS
-from .plots import draw_metrics
+from .judging.measurements import Measurements
+from .judging.verdict import Verdict, judge_setting, list_violations
+from .paper.table import FORMATS
 from .record import PLAIN
-from .verdict import Verdict, judge_setting, list_violations
+from .reporting import text
+from .reporting.paper import list_paper_rows
+from .reporting.plots import draw_metrics
 
 
 @dataclass(repr=False)

@@ -13,6 +13,8 @@ from fl_lowrank.errors import CompressionError
 PLAIN = "plain Flower"
 #: The name of the runs that differ from plain Flower only by rounding.
 CONTROL = "noise control"
+#: The settings that select compressors, with their defaults.
+DEFAULTS = {"uplink": "auto", "downlink": "auto", "preset": "default"}
 #: Where a metric is computed; the first word of its name.
 SOURCES = ("server", "evaluate", "train")
 #: What Flower adds on the network to a message with one array, and to its reply.

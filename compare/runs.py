@@ -9,21 +9,20 @@ from typing import Any
 
 from fl_lowrank.errors import SettingError
 
-from .app import App
 from .comparison import Comparison
 from .equal_bytes.fitting import NOTHING_FITTED, RowFitter
 from .equal_bytes.pilot import NUM_ROUNDS, UPLINK, Pilot, open_storage, read_pilot
-from .job import Job
-from .missed_paths import find_missed_path
-from .out_folder import OutFolder, name_files
-from .pairing import DEFAULTS
-from .phrases import format_count
-from .process import run_job
-from .progress import Progress, show, show_time_left
-from .record import CONTROL, PLAIN, AppError, RunRecord, compute_message_bytes
-from .scripts import Scripts
+from .record import CONTROL, DEFAULTS, PLAIN, AppError, RunRecord, compute_message_bytes
+from .running.app import App
+from .running.job import Job
+from .running.missed_paths import find_missed_path
+from .running.process import run_job
+from .running.progress import Progress, show, show_time_left
+from .running.scripts import Scripts
+from .running.workspace import Workspace
 from .sized_rows import SizedRows
-from .workspace import Workspace
+from .storage.out_folder import OutFolder, name_files
+from .wording import format_count
 
 #: The name and the seed of a run.
 type Step = tuple[str, int]

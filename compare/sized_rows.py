@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from .equal_bytes.fitting import RowFit, RowFitter
 from .equal_bytes.sizes import SizedUplink
-from .out_folder import name_files
 from .record import RunRecord, compute_message_bytes
+from .storage.out_folder import name_files
 
 #: The setting whose runs give the size of ``--uplink-bytes auto``.
 DEFAULT = "default"

@@ -55,7 +55,7 @@ PUBLIC = {
 LEGACY = (
     "strategies/legacy/",
     "fl_lowrank/legacy/",
-    "compare/legacy.py",
+    "compare/running/legacy.py",
     "tests/compare/",
     "tests/legacy/",
     "tests/strategies/nodes/test_legacy_",

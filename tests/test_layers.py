@@ -92,6 +92,20 @@ SIMULATION_LAYERS = (
     *("loopback", "lossy", "moments", "__main__", "__init__"),
 )
 
+#: The folders and modules of `compare`, from the bottom up. Those of one layer do not
+#: import each other.
+COMPARE_LAYERS = (
+    ("imports", "intervals", "record", "wording"),
+    ("equal_bytes", "paper"),
+    ("running", "judging"),
+    ("storage",),
+    ("reporting", "sized_rows"),
+    ("comparison",),
+    ("runs",),
+    ("api",),
+    ("command", "__init__"),
+)
+
 Import = tuple[str, str, int]  # what, level and line
 
 
@@ -196,6 +210,17 @@ def test_the_simulations_import_only_their_lower_layers() -> None:
                     upward.add(("/".join(inside), other))
     # Without Ray, the runner executes both apps in its own processes.
     assert upward == {("runner/in_process", x) for x in ("client_app", "server_app")}
+
+
+def test_compare_imports_only_its_lower_layers() -> None:
+    layer = {x: number for number, names in enumerate(COMPARE_LAYERS) for x in names}
+    for path in sources("compare"):
+        inside = path.relative_to(ROOT / "compare").with_suffix("").parts
+        assert inside[0] in layer, f"add {inside[0]} to COMPARE_LAYERS"
+        for level, name, line in imports(path.read_text()):
+            if level == len(inside):
+                other = name.split(".")[0]
+                assert layer[other] < layer[inside[0]], f"{path}:{line} imports {other}"
 
 
 @pytest.mark.parametrize("package", PACKAGES)

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from fl_lowrank.compare import drawing
-from fl_lowrank.compare.traffic_figure import plot_traffic
+from fl_lowrank.compare.paper import drawing
+from fl_lowrank.compare.paper.traffic_figure import plot_traffic
 from simulations.experiments.families import FAMILIES_LONG
 from simulations.experiments.tradeoff import BASELINE
 from simulations.report.task_line import describe_task

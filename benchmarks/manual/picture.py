@@ -10,8 +10,8 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from fl_lowrank.compare.effect import compute_standard_error
-from fl_lowrank.compare.figure_text import describe_seeds
+from fl_lowrank.compare.intervals import compute_standard_error
+from fl_lowrank.compare.wording import describe_seeds
 
 from . import comparison
 from .results import SEEDS, Results

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.compare.intervals import compute_standard_error
 from fl_lowrank.runtime.version import VERSION
 
 from .policy import (

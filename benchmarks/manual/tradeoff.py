@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import fmean
 
-from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.compare.intervals import compute_standard_error
 from simulations.experiments.tradeoff import BASELINE, SIZES, TRADEOFF
 from simulations.report.task_line import describe_task
 from simulations.report.tradeoff import Baseline, Point, draw_tradeoff

@@ -22,7 +22,7 @@ from flwr.server.strategy import FedAvg
 from torch import nn
 
 from fl_lowrank.clients import CompressedClient
-from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.compare.running.pairing import Pairing
 
 from ..federation import Federation, Outcome, Settings
 from ..legacy import Proxy

@@ -18,7 +18,7 @@ from flwr.serverapp.strategy import FedAvg
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, interpolate
 
-from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.compare.running.pairing import Pairing
 from simulations.data import load_dataset
 
 from ..federation import Settings, measure_in_batches

@@ -1,1 +1,1 @@
-"""``--uplink-bytes`` of both commands: sizes, the pilot, the fits and their figure."""
+"""``--uplink-bytes`` of both commands: the sizes, the pilot and the fits."""

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.paper.drawing import Curve, Panel, draw_panels
 
 from ..storage.results import RunFolder
 from .measured import Figures, Measured

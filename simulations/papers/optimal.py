@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 import fl_lowrank as fll
-from fl_lowrank.compare.drawing import Panel, draw_panels
-from fl_lowrank.compare.figure_text import describe_seeds
+from fl_lowrank.compare.paper.drawing import Panel, draw_panels
+from fl_lowrank.compare.wording import describe_seeds
 from fl_lowrank.research import bounds
 from fl_lowrank.wire.payloads import data_size
 

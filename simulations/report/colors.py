@@ -3,7 +3,11 @@
 import re
 from collections.abc import Sequence
 
-from fl_lowrank.compare.drawing import BASELINE_COLOR, DEFAULT_COLOR, assign_colors
+from fl_lowrank.compare.paper.drawing import (
+    BASELINE_COLOR,
+    DEFAULT_COLOR,
+    assign_colors,
+)
 from fl_lowrank.defaults import AUTO
 
 from ..experiments.labels import split_label

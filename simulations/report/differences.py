@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.compare.intervals import compute_standard_error
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.parsing.templates import parse_template
 

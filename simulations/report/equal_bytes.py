@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fl_lowrank.compare.equal_bytes import figure
 from fl_lowrank.compare.equal_bytes.fitting import describe_downlinks
-from fl_lowrank.compare.paper_table import format_kilobytes
+from fl_lowrank.compare.paper import sizes_figure as figure
+from fl_lowrank.compare.paper.table import format_kilobytes
 
 from ..storage.fits import read_fits
 from .colors import choose_colors

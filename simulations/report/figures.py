@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels, save_figure
-from fl_lowrank.compare.traffic_figure import BOTH_DIRECTIONS, DPI, plot_traffic
+from fl_lowrank.compare.paper.drawing import Curve, Panel, draw_panels, save_figure
+from fl_lowrank.compare.paper.traffic_figure import BOTH_DIRECTIONS, DPI, plot_traffic
 
 from .colors import choose_colors
 from .summary import METRIC_NAMES, Summary, choose_metrics

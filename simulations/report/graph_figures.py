@@ -8,14 +8,14 @@ import numpy as np
 import torch
 from matplotlib.ticker import MaxNLocator
 
-from fl_lowrank.compare.drawing import (
+from fl_lowrank.compare.paper.drawing import (
     Curve,
     Panel,
     draw_panels,
     new_figure,
     save_figure,
 )
-from fl_lowrank.compare.figure_text import make_literal, wrap_label, write_task
+from fl_lowrank.compare.paper.figure_text import make_literal, wrap_label, write_task
 from fl_lowrank.research.mixing.weights import Mixing
 from fl_lowrank.research.topology import Topology
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fl_lowrank.compare.drawing import (
+from fl_lowrank.compare.paper.drawing import (
     BASELINE_COLOR,
     DEFAULT_COLOR,
     Curve,

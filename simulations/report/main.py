@@ -12,8 +12,8 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
-from fl_lowrank.compare.paper_table import FORMATS, format_megabytes
-from fl_lowrank.compare.phrases import format_count
+from fl_lowrank.compare.paper.table import FORMATS, format_megabytes
+from fl_lowrank.compare.wording import format_count
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.parsing import command
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from fl_lowrank.compare.paper_rows import Metric, PaperRow, PaperRows, Result
+from fl_lowrank.compare.paper.rows import Metric, PaperRow, PaperRows, Result
 
 from .baseline import COMPRESSION_SETTINGS
 from .differences import find_baseline, name_baseline, subtract_baseline

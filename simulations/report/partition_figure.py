@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fl_lowrank.compare.drawing import new_figure, save_figure
-from fl_lowrank.compare.figure_text import make_literal, wrap_label
+from fl_lowrank.compare.paper.drawing import new_figure, save_figure
+from fl_lowrank.compare.paper.figure_text import make_literal, wrap_label
 
 from .summary import Summary
 from .task_line import describe_task

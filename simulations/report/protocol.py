@@ -4,8 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl_lowrank import feedback
-from fl_lowrank.compare.figure_text import describe_seeds
-from fl_lowrank.compare.phrases import format_count
+from fl_lowrank.compare.wording import describe_seeds, format_count
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.types import Exact

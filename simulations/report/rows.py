@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fl_lowrank.compare.paper_table import Row
+from fl_lowrank.compare.paper.table import Row
 
 from ..errors import SimulationError
 from .baseline import baseline_of

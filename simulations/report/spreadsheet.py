@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fl_lowrank.compare.paper_rows import name_column
-from fl_lowrank.compare.paper_table import Row, write_rows
+from fl_lowrank.compare.paper.rows import name_column
+from fl_lowrank.compare.paper.table import Row, write_rows
 
 from .differences import find_baseline, subtract_baseline
 from .graph_report import MEASURED

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Sequence
 from itertools import combinations
 
-from fl_lowrank.compare.paper_rows import describe_sweep
+from fl_lowrank.compare.paper.rows import describe_sweep
 
 from .summary import Summary
 from .sweep import split_facets

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fl_lowrank.compare.drawing import (
+from fl_lowrank.compare.paper.drawing import (
     BASELINE_COLOR,
     DEFAULT_COLOR,
     choose_styles,
@@ -12,7 +12,7 @@ from fl_lowrank.compare.drawing import (
     save_figure,
     scale_axes,
 )
-from fl_lowrank.compare.figure_text import make_literal, write_legend, write_task
+from fl_lowrank.compare.paper.figure_text import make_literal, write_legend, write_task
 
 from ..experiments.labels import split_label
 from ..experiments.tradeoff import BASELINE, PRESETS

@@ -9,7 +9,7 @@ from rich.console import Console, RenderableType
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.text import Text
 
-from fl_lowrank.compare.paper_table import format_megabytes
+from fl_lowrank.compare.paper.table import format_megabytes
 
 from ..storage.results import Round, RunFolder
 

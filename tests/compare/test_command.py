@@ -11,11 +11,12 @@ from flwr.server import Server
 from flwr.serverapp.strategy import Strategy
 
 from fl_lowrank.__main__ import main
-from fl_lowrank.compare import AppError, compare_app, grid, runs
-from fl_lowrank.compare.app import read_app
+from fl_lowrank.compare import AppError, compare_app, runs
 from fl_lowrank.compare.command import _parse_options, parse_config
-from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.record import PLAIN
+from fl_lowrank.compare.running import grid
+from fl_lowrank.compare.running.app import read_app
+from fl_lowrank.compare.running.job import Job
 from fl_lowrank.strategies import Compressed
 from tests.compare.app import NUM_ROUNDS, Client, build_legacy_strategy
 from tests.support.compared_folders import PYPROJECT, write_app

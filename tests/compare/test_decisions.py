@@ -6,7 +6,7 @@ from fnmatch import filter as select_matching
 import pytest
 
 from fl_lowrank.compare import Comparison
-from fl_lowrank.compare.direction import find_direction, is_about_machine
+from fl_lowrank.compare.judging.direction import find_direction, is_about_machine
 from fl_lowrank.compare.record import PLAIN, Call, RunRecord
 from fl_lowrank.plan.rules import Reason
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from fl_lowrank.compare.app import pack_app
+from fl_lowrank.compare.running.app import pack_app
 
 SOURCE = """
 class Site:

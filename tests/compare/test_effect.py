@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from fl_lowrank.compare.effect import compute_effect, measure_harm
+from fl_lowrank.compare.judging.effect import compute_effect, measure_harm
 from fl_lowrank.compare.record import Call, RunRecord
 
 

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from fl_lowrank.compare import compare_app, neighbors
-from fl_lowrank.compare.app import pack_app, pickle_object
-from fl_lowrank.compare.job import Job
-from fl_lowrank.compare.process import run_job
-from fl_lowrank.compare.progress import Progress
-from fl_lowrank.compare.workspace import Relocation, Workspace
+from fl_lowrank.compare import compare_app
+from fl_lowrank.compare.running import neighbors
+from fl_lowrank.compare.running.app import pack_app, pickle_object
+from fl_lowrank.compare.running.job import Job
+from fl_lowrank.compare.running.process import run_job
+from fl_lowrank.compare.running.progress import Progress
+from fl_lowrank.compare.running.workspace import Relocation, Workspace
 from tests.compare.app import Client, build_legacy_strategy
 from tests.support.compared_folders import write_app
 from tests.support.platforms import posix_only

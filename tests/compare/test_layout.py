@@ -1,6 +1,6 @@
 """The text of a comparison fits the terminal."""
 
-from fl_lowrank.compare.layout import format_table, wrap_text
+from fl_lowrank.compare.reporting.layout import format_table, wrap_text
 
 
 def test_columns_that_do_not_fit_continue_below(monkeypatch):

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from fl_lowrank.compare import AppError, compare_app
-from fl_lowrank.compare.app import App
-from fl_lowrank.compare.missed_paths import find_missed_path
 from fl_lowrank.compare.record import RunRecord
-from fl_lowrank.compare.workspace import Workspace
+from fl_lowrank.compare.running.app import App
+from fl_lowrank.compare.running.missed_paths import find_missed_path
+from fl_lowrank.compare.running.workspace import Workspace
 from tests.support.compared_folders import read_files, write_app
 
 MISSING = "FileNotFoundError: [Errno 2] No such file or directory: "

@@ -13,10 +13,10 @@ from flwr.server.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.compare import Comparison
-from fl_lowrank.compare.legacy import run_server
-from fl_lowrank.compare.next_steps import suggest_untried_setting
-from fl_lowrank.compare.pairing import DEFAULTS, Pairing
-from fl_lowrank.compare.record import PLAIN, RunRecord
+from fl_lowrank.compare.judging.alternatives import suggest_untried_setting
+from fl_lowrank.compare.record import DEFAULTS, PLAIN, RunRecord
+from fl_lowrank.compare.running.legacy import run_server
+from fl_lowrank.compare.running.pairing import Pairing
 from fl_lowrank.strategies.ledger import Entry
 from fl_lowrank.strategies.reporting.initial_cost import estimate_initial_cost
 

@@ -10,9 +10,10 @@ import pytest
 
 import fl_lowrank
 from fl_lowrank.__main__ import main
-from fl_lowrank.compare import Comparison, compare_app, runs, workspace
+from fl_lowrank.compare import Comparison, compare_app, runs
 from fl_lowrank.compare.command import _split_at_seeds
 from fl_lowrank.compare.record import Call, RunRecord
+from fl_lowrank.compare.running import workspace
 from tests.support.compared_folders import read_files, write_app
 from tests.support.local_jobs import run_here
 

@@ -15,9 +15,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients import overrides as client_overrides
-from fl_lowrank.compare.grid import PairedGrid
-from fl_lowrank.compare.legacy import run_server
-from fl_lowrank.compare.pairing import DEFAULTS, Pairing
+from fl_lowrank.compare.record import DEFAULTS
+from fl_lowrank.compare.running.grid import PairedGrid
+from fl_lowrank.compare.running.legacy import run_server
+from fl_lowrank.compare.running.pairing import Pairing
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import Client, answer, create_model

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from fl_lowrank.compare.progress import Progress
+from fl_lowrank.compare.running.progress import Progress
 
 TITLE = "Run 1 of 2, [bold]: "
 NOTICE = f"Still running [/x] :smile: {'word ' * 40}."

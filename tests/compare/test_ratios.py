@@ -11,9 +11,9 @@ from flwr.common import ndarrays_to_parameters
 from flwr.server import strategy as legacy
 from flwr.serverapp.strategy import FedAvg
 
-from fl_lowrank.compare.effect import compute_effect
-from fl_lowrank.compare.legacy import create_server_app
-from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.compare.judging.effect import compute_effect
+from fl_lowrank.compare.running.legacy import create_server_app
+from fl_lowrank.compare.running.pairing import Pairing
 
 pytestmark = pytest.mark.ci
 

@@ -3,7 +3,7 @@
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 
 from fl_lowrank.compare.record import Call
-from fl_lowrank.compare.recorder import read_reply
+from fl_lowrank.compare.running.recorder import read_reply
 from fl_lowrank.wire.requests import OMITTED_KEY
 from tests.support.mod_requests import message
 

@@ -14,12 +14,13 @@ import pytest
 import torch
 
 from fl_lowrank.__main__ import main
-from fl_lowrank.compare import AppError, compare_app, guard, process
-from fl_lowrank.compare.job import Job
-from fl_lowrank.compare.progress import Progress
+from fl_lowrank.compare import AppError, compare_app
 from fl_lowrank.compare.record import PLAIN
-from fl_lowrank.compare.scripts import read_scripts
-from fl_lowrank.compare.workspace import Workspace
+from fl_lowrank.compare.running import guard, process
+from fl_lowrank.compare.running.job import Job
+from fl_lowrank.compare.running.progress import Progress
+from fl_lowrank.compare.running.scripts import read_scripts
+from fl_lowrank.compare.running.workspace import Workspace
 from tests.support.compared_folders import read_files
 
 pytestmark = pytest.mark.ci

@@ -22,7 +22,7 @@ from benchmarks.manual.catalog import load_results
 from benchmarks.manual.fine_tuning import DEFAULT_LINKS, PLAIN_LINKS
 from benchmarks.manual.large_training import EMBEDDING, NETWORKS, UNLIMITED_LINKS
 from benchmarks.tasks import fleet_tasks, large_tasks
-from fl_lowrank.compare.effect import compute_standard_error
+from fl_lowrank.compare.intervals import compute_standard_error
 
 
 @pytest.mark.ci

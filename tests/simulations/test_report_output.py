@@ -10,8 +10,8 @@ from rich.console import Console
 
 import simulations
 from fl_lowrank.__main__ import main as run_program
-from fl_lowrank.compare import figure_text
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.paper import figure_text
+from fl_lowrank.compare.paper.drawing import Curve, Panel, draw_panels
 from simulations.common.console import create_console
 from simulations.config import Settings
 from simulations.errors import SimulationError

@@ -6,7 +6,7 @@ import pytest
 from matplotlib.image import imread
 from rich.console import Console
 
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.paper.drawing import Curve, Panel, draw_panels
 from simulations.errors import SimulationError
 from simulations.report.main import main, write_report
 from simulations.report.summary import read_summaries

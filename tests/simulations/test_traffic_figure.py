@@ -9,8 +9,8 @@ import pytest
 from matplotlib import rc_context
 from matplotlib.image import imread
 
-from fl_lowrank.compare.drawing import Curve
-from fl_lowrank.compare.traffic_figure import plot_traffic
+from fl_lowrank.compare.paper.drawing import Curve
+from fl_lowrank.compare.paper.traffic_figure import plot_traffic
 from simulations.report.figures import write_traffic
 from simulations.report.summary import Summary
 

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from fl_lowrank.compare.app import App
-from fl_lowrank.compare.job import Job
 from fl_lowrank.compare.record import RunRecord
-from fl_lowrank.compare.server_process import ServerProcess
-from fl_lowrank.compare.workspace import Relocation
+from fl_lowrank.compare.running.app import App
+from fl_lowrank.compare.running.job import Job
+from fl_lowrank.compare.running.server_process import ServerProcess
+from fl_lowrank.compare.running.workspace import Relocation
 
 
 def run_here(job: Job, folder: Path) -> RunRecord:

@@ -16,7 +16,7 @@ from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
 from fl_lowrank.clients import CompressedClient
-from fl_lowrank.compare.pairing import Pairing
+from fl_lowrank.compare.running.pairing import Pairing
 from tests.support.legacy_runs import proxies_of
 from tests.trained.apps import FORMS, App
 from tests.trained.methods import Shared

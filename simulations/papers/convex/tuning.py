@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from fl_lowrank.compare.drawing import Curve
+from fl_lowrank.compare.paper.drawing import Curve
 
 from ..measured import Figures, Measured, NotMeasured, Sample
 from .descent import DescentMethod, Trace, descend

@@ -5,8 +5,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fl_lowrank.compare.drawing import Panel, draw_panels
-from fl_lowrank.compare.figure_text import describe_seeds
+from fl_lowrank.compare.paper.drawing import Panel, draw_panels
+from fl_lowrank.compare.wording import describe_seeds
 
 from ..convex.descent import DescentMethod
 from ..convex.quadratics import Problem

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fl_lowrank.compare.drawing import Curve, Panel, draw_panels
+from fl_lowrank.compare.paper.drawing import Curve, Panel, draw_panels
 
 from .measuring import FamilyRow
 from .methods import METHODS

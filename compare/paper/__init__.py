@@ -1,0 +1,1 @@
+"""The paper's table and figures, which both commands share."""

@@ -1,0 +1,1 @@
+"""Shows a comparison as text, as a paper's rows, and as plots."""

@@ -1,0 +1,100 @@
+"""The plots of a comparison."""
+
+import re
+from pathlib import Path
+
+import numpy as np
+
+from fl_lowrank.defaults import AUTO
+from fl_lowrank.runtime import extras
+
+from ..judging.measurements import Measurements
+from ..paper.drawing import (
+    BASELINE_COLOR,
+    DEFAULT_COLOR,
+    Curve,
+    Panel,
+    assign_colors,
+    draw_panels,
+)
+from ..paper.sizes_figure import write_sizes_figure
+from ..record import CONTROL, PLAIN
+from ..storage.out_folder import SIZES_FIGURE
+from ..wording import describe_seeds, format_count
+from .paper import list_paper_rows
+
+_MAX_NAME = 60
+_COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR, AUTO: DEFAULT_COLOR}
+
+
+def draw_metrics(results: Measurements, folder: Path) -> None:
+    """Plot each metric that is not constant, and the main one against the uplink."""
+    extras.load("matplotlib", "plots", "Plotting")
+    task = _describe_task(results)
+    methods = {name: name for name in (*results.runs, CONTROL)}
+    methods |= {name: x.method for name, x in results.fits.items() if name in methods}
+    by_method = assign_colors(methods.values(), _COLORS)
+    colors = {name: by_method[method] for name, method in methods.items()}
+    paper = list_paper_rows(results)
+    if paper.metrics and any(row.message_bytes for row in paper.rows[1:]):
+        write_sizes_figure(folder / f"{SIZES_FIGURE}.png", paper, colors)
+    taken: set[str] = set()
+    constant = results.list_constant_metrics()
+    for number, metric in enumerate(results.runs[PLAIN][0].curves):
+        if metric in constant:
+            continue
+        stem = re.sub(r"\W", "-", metric)[:_MAX_NAME]
+        if stem.casefold() in taken:
+            stem += f".{number}"
+        taken.add(stem.casefold())
+        panels = _create_panels(results, metric)
+        draw_panels(
+            folder / f"{stem}.png",
+            panels,
+            size=(5.0, 3.8),
+            nested=True,
+            colors=colors,
+            task=task,
+            with_pdf=True,
+        )
+
+
+def _describe_task(results: Measurements) -> str:
+    """Name the app, which alone knows its dataset, model and partition."""
+    seeds = [seed for seed, run in enumerate(results.runs[PLAIN]) if not run.error]
+    clients = format_count(results.num_clients, "client")
+    return ", ".join(filter(None, [results.app_name, clients, describe_seeds(seeds)]))
+
+
+def _create_panels(results: Measurements, metric: str) -> list[Panel]:
+    """Plot the mean and the range of the seeds, against rounds and against bytes."""
+    by_round = {}
+    by_bytes = {}
+    for name in (*results.runs, CONTROL):
+        points: dict[int, list[tuple[float, float]]] = {}
+        for _, run in results.list_pairs(name):
+            total = run.count_bytes()
+            for round_, value in run.curves.get(metric, {}).items():
+                megabytes = (total - run.count_bytes(round_)) / 1e6
+                finite = value if np.isfinite(value) else np.nan
+                points.setdefault(round_, []).append((megabytes, finite))
+        if points:
+            rounds = np.array(sorted(points))
+            seeds = [np.array(points[round_]) for round_ in sorted(points)]
+            x, y = np.array([pairs.mean(axis=0) for pairs in seeds]).T
+            low = np.array([pairs[:, 1].min() for pairs in seeds])
+            high = np.array([pairs[:, 1].max() for pairs in seeds])
+            by_round[name] = Curve(rounds, y, spread=(low, high))
+            shown = (rounds > 0) & np.isfinite(y)  # a log scale has no zero
+            if shown.any():
+                by_bytes[name] = Curve(
+                    x[shown], y[shown], spread=(low[shown], high[shown])
+                )
+    count = len(results.list_pairs(PLAIN))
+    title = f"Mean and range of {count} seeds" if count > 1 else ""
+    label = metric[:_MAX_NAME]
+    panels = [Panel("Round", label, by_round, title)]
+    if by_bytes:
+        traffic = "Uplink + downlink of all clients (MB)"
+        panels.append(Panel(traffic, label, by_bytes, title, log="x"))
+    return panels

@@ -1,0 +1,1 @@
+"""Runs an unchanged app once, in its own processes and a copy of its folder."""

@@ -1,0 +1,1 @@
+"""The folder of ``--out``, and when its runs can be reused."""

@@ -5,7 +5,6 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
-from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +12,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank import feedback
 from fl_lowrank.defaults import AUTO, is_auto
 from fl_lowrank.errors import SettingError
 from fl_lowrank.parsing.numbers import bits_per_second
@@ -23,8 +23,10 @@ from fl_lowrank.strategies.reporting.formatting import format_size
 
 from .comparison import Comparison
 from .equal_bytes.sizes import combine_uplinks, parse_sizes, read_template
-from .imports import import_compressors
+from .imports import Import, load_import
 from .judging.direction import SIGNS
+from .paper.facets import Facets
+from .paper.own_names import LABELS_FILE
 from .record import CONTROL, AppError
 from .reporting.text import describe_changes
 from .running.app import App, pack_app, read_app
@@ -34,9 +36,10 @@ from .running.progress import show
 from .running.scripts import Scripts, is_script, read_scripts
 from .running.workspace import Workspace
 from .runs import Schedule
-from .sized_rows import DEFAULT, SizedRows
+from .settings import DEFAULT, Setting, SizedSettings
 from .storage.origin import Origin, describe_origin
-from .storage.out_folder import OutFolder, is_result, name_files
+from .storage.out_folder import OutFolder, is_only_for_results
+from .storage.written import select_results
 
 #: What precedes and follows the number in a request for more seeds.
 COMMAND = ContextVar("COMMAND", default=("seeds=", ""))
@@ -58,11 +61,13 @@ def compare_app(
     presets: Sequence[str] = ("default", "compact"),
     uplinks: Sequence[str] = (),
     downlinks: Sequence[str] = (),
+    feedbacks: Sequence[str] = (),
     uplink_bytes: Sequence[str | int] = (),
     imports: Sequence[str] = (),
     bandwidths: Sequence[str] = (),
     tolerances: Mapping[str, float] | None = None,
     directions: Mapping[str, str] | None = None,
+    metric: str | None = None,
     share: Sequence[str] = (),
     out: str | os.PathLike[str] | None = None,
 ) -> Comparison:
@@ -118,6 +123,9 @@ def compare_app(
         The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
         each on its own. An app that compresses already also runs as it is, and keeps
         its remaining settings in the other compressed runs.
+    feedbacks : sequence of str
+        Error-feedback methods, with each of which all those settings run. By default
+        the app's method applies, or ``"plain"`` if that method refuses the compressor.
     uplink_bytes : sequence of str or int
         Sizes of a client's mean message, such as ``"20kB"``, or ``"auto"`` for the
         default's. Each uplink with a ``?``, as in ``"topk(fraction=?)"``, and the
@@ -132,19 +140,23 @@ def compare_app(
         By how much metrics may get worse; see `Comparison.list_violations`.
     directions : mapping, optional
         Whether ``"higher"`` or ``"lower"`` is better, for metrics with unusual names.
+    metric : str, optional
+        The metric of the paper's table and figure; by default that of the verdicts.
     share : sequence of str
         Paths in or next to the folder that all runs use in place, such as datasets.
         With ``["."]``, the folder is not copied.
     out : path, optional
         A folder for the table, the JSON, the plots, and the log of each run. It also
         keeps the finished runs, so that a later call only adds the missing seeds and
-        settings. ``tolerances``, ``directions`` and ``bandwidths`` may differ in that
-        call. Other options, other versions of fl-lowrank, Python, Flower, PyTorch or
-        NumPy, and edited, added or removed files start over, and move the results to a
-        subfolder ``earlier-N``. The files that count are those in the app's folder, and
-        the imported modules that are not installed. Documents, hidden files other than
-        ``.env``, shared data and files that the app writes do not count, and neither do
-        environment variables.
+        settings. ``tolerances``, ``directions``, ``metric`` and ``bandwidths`` may
+        differ in that call. Other options, other versions of fl-lowrank, Python,
+        Flower, PyTorch or NumPy, and edited, added or removed files start over, and
+        move the results to a subfolder ``earlier-N``. The files that count are those in
+        the app's folder, and the imported modules that are not installed. Documents,
+        hidden files other than ``.env``, shared data and files that the app writes do
+        not count, and neither do environment variables. A file of ``imports`` counts
+        only for the settings with its compressors, unless the app uses it too. A file
+        ``labels.json`` in the folder renames settings and methods.
 
     Raises
     ------
@@ -180,13 +192,15 @@ def compare_app(
         loaded = _load_app(app, client, num_rounds, read_config(run_config or {}))
         loaded = _configure_clients(loaded, num_clients, node_configs)
     seeds = parse_int("compare", "seeds", seeds, least=1)
-    for module in _to_list(imports):
-        import_compressors(module)
-    settings, sized = _list_settings(presets, uplinks, downlinks, uplink_bytes)
+    modules = list(map(load_import, _to_list(imports)))
+    fixed, sized = _list_settings(
+        presets, uplinks, downlinks, feedbacks, uplink_bytes, modules
+    )
     links = {text: _parse_link(text) for text in _to_list(bandwidths)}
     # The first run tells the number of clients, since a script chooses its own.
-    comparison = Comparison(0, settings, links, dict(tolerances or {}))
+    comparison = Comparison(0, {}, links, dict(tolerances or {}))
     comparison.directions = _check_directions(directions or {})
+    comparison.metric = metric or ""
     comparison.app_name = loaded.folder.name
     comparison.command = COMMAND.get()
     share = _to_list(share)
@@ -194,17 +208,21 @@ def compare_app(
     if out is not None:
         extras.load("matplotlib", "plots", "--out")
         Path(out).mkdir(parents=True, exist_ok=True)  # `share` may name it
-        options = {"share": sorted(share)}
-        workspace = Workspace(loaded.folder, share)
-        origin = _describe_origin(loaded, options, workspace, Path(out).resolve())
-        rows = [*starmap(name_files, settings.items()), *sized.list_keys()]
-        folder = OutFolder(Path(out), origin, seeds, rows + [CONTROL] * control)
+        workspace, path = Workspace(loaded.folder, share), Path(out).resolve()
+        holds_app = loaded.folder.is_relative_to(path)
+        owns = not holds_app and is_only_for_results(path, workspace.list_outputs())
+        origin = _describe_origin(loaded, share, workspace, modules, path, owns)
+        rows = [*(x.name_key(modules) for x in fixed), *sized.list_keys()]
+        rows += [CONTROL] * control
+        folder = OutFolder(Path(out), origin, seeds, rows, owns_folder=owns)
     workspace = Workspace(loaded.folder, share)  # after earlier results have moved
     if workspace.size > _LARGE_FOLDER:
         size = format_size(workspace.size)
         show(f"Each run copies {size}; pass large inputs to --share to save time.\n")
     try:
-        Schedule(comparison, loaded, workspace, folder, seeds, control, sized).run_all()
+        Schedule(
+            comparison, loaded, workspace, folder, seeds, control, fixed, sized, modules
+        ).run_all()
     except KeyboardInterrupt:
         show("interrupted\n")
         if not comparison.runs:
@@ -222,9 +240,11 @@ def _list_settings(
     presets: Sequence[str],
     uplinks: Sequence[str],
     downlinks: Sequence[str],
+    feedbacks: Sequence[str],
     uplink_bytes: Sequence[str | int],
-) -> tuple[dict[str, dict[str, str]], SizedRows]:
-    """Return the arguments of ``Compressed`` by column, and the columns to fit."""
+    imports: Sequence[Import],
+) -> tuple[list[Setting], SizedSettings]:
+    """Return the settings that are given, and those to fit."""
     sizes, downlinks = parse_sizes(_to_list(uplink_bytes)), _to_list(downlinks)
     methods = (
         AUTO if sizes and is_auto(x) else read_template(x) or x
@@ -247,9 +267,18 @@ def _list_settings(
         )
     elif downlinks:
         common["downlink"] = downlinks[0]
-    for setting in (*settings.values(), common):  # report mistakes before the first run
-        Compressed(FedAvg(), **dict[str, Any](setting))
-    return settings, SizedRows([x for x in rows if not isinstance(x, str)], common)
+    chosen = [*dict.fromkeys(str(feedback.named(x)) for x in _to_list(feedbacks))] or [
+        ""
+    ]
+    fixed = [
+        Setting(Facets(name), arguments).with_feedback(method)
+        for name, arguments in settings.items()
+        for method in chosen
+    ]
+    for arguments in (*(x.arguments for x in fixed), common):  # report mistakes now
+        Compressed(FedAvg(), **dict[str, Any](arguments))
+    sized = [row for row in rows if not isinstance(row, str)]
+    return fixed, SizedSettings(sized, common, chosen, imports)
 
 
 def _load_app(
@@ -275,10 +304,16 @@ def _configure_clients(
 
 
 def _describe_origin(
-    app: App | Scripts, options: Mapping[str, object], workspace: Workspace, out: Path
+    app: App | Scripts,
+    share: Sequence[str],
+    workspace: Workspace,
+    imports: Sequence[Import],
+    out: Path,
+    owns_out: bool,
 ) -> Origin:
     """Return all that the runs of an app depend on, besides seeds and settings."""
-    options = {**options, "folder": app.folder, "clients": app.num_clients}
+    options: dict[str, object] = {"share": sorted(share), "folder": app.folder}
+    options["clients"] = app.num_clients
     scripts = []
     caller = None
     if isinstance(app, Scripts):
@@ -292,13 +327,14 @@ def _describe_origin(
         # The script that has pickled an app also holds the number of seeds.
         if app.digest and (main := getattr(sys.modules["__main__"], "__file__", None)):
             caller = Path(main).resolve()
-    holds_app = app.folder.is_relative_to(out)
+    results = {*select_results(workspace.list_files()), out / LABELS_FILE}
 
     def is_ignored(path: Path) -> bool:
-        is_output = path.is_relative_to(out) and not holds_app and path.suffix != ".py"
-        return is_output or path == caller or is_result(path)
+        is_output = owns_out and path.is_relative_to(out) and path.suffix != ".py"
+        return is_output or path == caller or path in results
 
-    return describe_origin(options, workspace, scripts, is_ignored)
+    sources = (path for x in imports for path in x.sources)
+    return describe_origin(options, workspace, scripts, sources, is_ignored)
 
 
 def _to_list(texts: Iterable[object]) -> list[str]:

@@ -23,7 +23,8 @@ from fl_lowrank.runtime.system import STOP_SIGNALS
 
 from .api import COMMAND, compare_app
 from .comparison import Comparison
-from .paper.table import FORMATS
+from .paper.table import FORMATS, print_table
+from .reporting.paper import list_paper_rows
 from .reporting.text import list_caveats
 from .running.configs import read_config
 
@@ -97,6 +98,9 @@ def _create_parser() -> argparse.ArgumentParser:
     add_list("--downlink", dest="downlinks", metavar="SPEC",
         help="also try this compressor of the global model, or 'none'; with "
         "--uplink-bytes, the downlink of all fitted runs")
+    add_list("--feedback", dest="feedbacks", metavar="METHOD",
+        help="run all these settings with this error feedback, e.g. ef21 or plain "
+        "(default: the app's, or plain for a compressor that it refuses)")
     add_list("--uplink-bytes", metavar="SIZE",
         help="size of a client's mean message, such as 20kB, or auto for the default's "
         "size; a pilot run fits the ? of each --uplink to it, as in topk(fraction=?), "
@@ -111,15 +115,19 @@ def _create_parser() -> argparse.ArgumentParser:
     add_list("--direction", dest="directions", type=_parse_direction,
         metavar="METRIC=higher|lower",
         help="which is better, for a metric with an unusual name, e.g. profit=higher")
+    add("--metric", metavar="NAME",
+        help="the metric of the paper's table and figure, e.g. loss or 'train loss'; "
+        "with --out, no run is repeated (default: that of the verdicts)")
     add_list("--share", metavar="PATH",
         help="use this path in place, instead of a copy per run, e.g. data or ../data")
     output = parser.add_mutually_exclusive_group().add_argument
     output("--json", action="store_true", help="print JSON instead of the table")
     output("--format", type=one_of(tuple(FORMATS)), choices=tuple(FORMATS),
-        help="print only one table for a paper: the main metric and the bytes")
+        help="print only one table for a paper: one metric and the bytes")
     add("--out", metavar="FOLDER",
         help="write the table, JSON, plots and logs there, and keep the runs for a "
-        "later call with more seeds, settings or sizes")
+        "later call with more seeds, settings or sizes; a labels.json there renames "
+        "settings")
     # fmt: on
     return parser
 
@@ -179,9 +187,7 @@ def _split_at_seeds(arguments: Sequence[str]) -> tuple[str, str]:
 def _print_result(comparison: Comparison, form: str | None) -> None:
     """Print the report or JSON; or a paper's table, and to standard error its notes."""
     if form is not None and form in FORMATS:
-        print(comparison.format_table(form), end="", flush=True)
-        for note in list_caveats(comparison):
-            print(note, file=sys.stderr)
+        print_table(list_paper_rows(comparison), form, list_caveats(comparison))
     else:
         print(comparison.to_json() if form else comparison, flush=True)
 

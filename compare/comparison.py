@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -9,11 +10,14 @@ from fl_lowrank.errors import SettingError
 
 from .judging.measurements import Measurements
 from .judging.verdict import Verdict, judge_setting, list_violations
+from .paper.own_names import read_own_names
 from .paper.table import FORMATS
 from .record import PLAIN
 from .reporting import text
+from .reporting.names import get_facets, rename_columns
 from .reporting.paper import list_paper_rows
 from .reporting.plots import draw_metrics
+from .storage.written import JSON_FILE, TEXT_FILE
 
 
 @dataclass(repr=False)
@@ -41,6 +45,12 @@ class Comparison(Measurements):
     fits : dict
         For each column of ``uplink_bytes``: its ``method``, its ``target`` in bytes,
         and the fitted ``spec``, or the ``failure`` that says why there is none.
+    metric : str
+        The metric of the paper's table and figure; empty for that of the verdicts.
+    facets : dict
+        The ``method``, ``size`` and ``feedback`` of each column, which name it.
+    own_names : dict
+        The content of ``labels.json``, which renames columns in tables and figures.
     effects : dict
         The `Effect` of plain Flower and of each setting that has a finished run.
     control : Effect, optional
@@ -50,7 +60,7 @@ class Comparison(Measurements):
     """
 
     def __repr__(self) -> str:
-        return text.format_report(self)
+        return text.format_report(rename_columns(self))
 
     @property
     def verdicts(self) -> dict[str, Verdict]:
@@ -74,8 +84,9 @@ class Comparison(Measurements):
     def format_table(self, form: str) -> str:
         """Return the table for a paper, as ``"markdown"``, ``"latex"`` or ``"csv"``.
 
-        It has the main metric of the verdicts with its paired difference to plain
-        Flower, and the bytes in both directions.
+        It has one metric with its paired difference to plain Flower, and the bytes in
+        both directions. Except in CSV, a note below names the settings that are worse
+        or missing.
 
         Raises
         ------
@@ -111,8 +122,12 @@ class Comparison(Measurements):
         return json.dumps(finite, indent=2)
 
     def save(self, folder: str | os.PathLike[str]) -> None:
-        """Write the table, the JSON, and the plots to a folder."""
+        """Write the table, the JSON and the plots to a folder, with its labels.json."""
         Path(folder).mkdir(parents=True, exist_ok=True)
-        Path(folder, "comparison.txt").write_text(f"{self}\n", "utf-8")
-        Path(folder, "comparison.json").write_text(self.to_json(), "utf-8")
+        rows = [get_facets(self, x) for x in dict.fromkeys([*self.runs, *self.fits])]
+        self.own_names, warning = read_own_names(Path(folder), rows)
+        if warning:
+            print(warning, file=sys.stderr)
+        Path(folder, TEXT_FILE).write_text(f"{self}\n", "utf-8")
+        Path(folder, JSON_FILE).write_text(self.to_json(), "utf-8")
         draw_metrics(self, Path(folder))

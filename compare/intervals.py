@@ -2,13 +2,12 @@
 
 import math
 from collections.abc import Sequence
+from functools import cache
 from statistics import stdev
 
-#: The 97.5% quantiles of Student's t, by the least number of seeds that they apply to.
-_QUANTILES = {
-    **{2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36, 9: 2.31},
-    **{10: 2.26, 12: 2.20, 15: 2.14, 20: 2.09, 30: 2.05, 60: 2.00},
-}
+import numpy as np
+
+_CONFIDENCE = 0.95
 
 
 def compute_standard_error(values: Sequence[float]) -> float:
@@ -20,5 +19,17 @@ def compute_standard_error(values: Sequence[float]) -> float:
 
 def compute_margin(spread: float, num_seeds: int) -> float:
     """Return half of a mean's 95% confidence interval, from a standard deviation."""
-    quantile = min(value for count, value in _QUANTILES.items() if count <= num_seeds)
-    return quantile * spread / math.sqrt(num_seeds)
+    return _find_quantile(num_seeds - 1) * spread / math.sqrt(num_seeds)
+
+
+@cache
+def _find_quantile(freedom: int) -> float:
+    """Return the 97.5% quantile of Student's t; ``compare`` does not depend on SciPy.
+
+    With t = sqrt(freedom) * tan(angle), the density of the angle is proportional to
+    cos(angle) ** (freedom - 1).
+    """
+    angles = np.linspace(0, math.pi / 2, 100_001)
+    areas = np.cos((angles[:-1] + angles[1:]) / 2) ** (freedom - 1)
+    shares = np.cumulative_sum(areas, include_initial=True) / areas.sum()
+    return math.sqrt(freedom) * math.tan(np.interp(_CONFIDENCE, shares, angles))

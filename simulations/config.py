@@ -228,7 +228,8 @@ class Settings(TaskSettings):
     )
     feedback: str = option(
         "ef",
-        "Error-feedback method, such as ef, ef21, diana or plain (no error feedback).",
+        "Error-feedback method, such as ef, ef21, diana or plain (no error feedback). "
+        "Without this flag, a compressor that ef refuses runs with plain.",
         read=_feedback,
     )
     memory: str = option(

@@ -95,11 +95,11 @@ SIMULATION_LAYERS = (
 #: The folders and modules of `compare`, from the bottom up. Those of one layer do not
 #: import each other.
 COMPARE_LAYERS = (
-    ("imports", "intervals", "record", "wording"),
+    ("feedback", "imports", "intervals", "record", "wording"),
     ("equal_bytes", "paper"),
     ("running", "judging"),
     ("storage",),
-    ("reporting", "sized_rows"),
+    ("reporting", "settings"),
     ("comparison",),
     ("runs",),
     ("api",),

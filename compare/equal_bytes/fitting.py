@@ -5,9 +5,12 @@ from dataclasses import dataclass, replace
 
 from fl_lowrank.errors import CompressionError, SettingError
 from fl_lowrank.runtime.user_modules import describe_error
+from fl_lowrank.strategies.reporting.formatting import format_size
 from fl_lowrank.tools.fitting import fit_size
 from fl_lowrank.tools.fitting.fit import TOLERANCE
+from fl_lowrank.wire.payloads import layout_of
 
+from ..feedback import NO_FEEDBACK, describe_fallback, is_refused
 from .pilot import Pilot
 
 #: One correction suffices, unless the size depends much on the course of training.
@@ -33,6 +36,8 @@ class RowFit:
         Whether the row's bytes have been checked, and no correction follows.
     failure : str
         Why no value was found.
+    feedback : str
+        The row's error feedback, if the usual one refuses the fitted compressor.
     """
 
     method: str
@@ -42,10 +47,16 @@ class RowFit:
     missed: Sequence[tuple[float, float]] = ()
     is_final: bool = False
     failure: str = ""
+    feedback: str = ""
 
     def is_missed_by(self, size: float) -> bool:
         """Return whether a mean message is too far from the target."""
         return abs(size / self.target - 1) > TOLERANCE
+
+    def describe_failure(self, method: str) -> str:
+        """Say in a paper's words that the row is missing, given its method's name."""
+        size = format_size(round(self.target))
+        return f"{method} could not reach a message size of {size}."
 
     def describe_miss(self, name: str, size: float) -> Iterator[str]:
         """Yield a note if the row with this name does not have its size."""
@@ -68,12 +79,15 @@ class RowFitter:
         Shows a line to the user.
     feedback : str
         The rows' error-feedback method, if it is not the pilot's.
+    keeps_feedback : bool
+        Whether the user has chosen that method, so that no row may run without it.
     """
 
     get_pilot: Callable[[], Pilot]
     count_messages: Callable[[], float]
     announce: Callable[[str], None]
     feedback: str = ""
+    keeps_feedback: bool = False
 
     def fit(self, name: str, method: str, target: float) -> RowFit:
         """Return the first fit of the row with this name, which may have failed."""
@@ -102,12 +116,26 @@ class RowFitter:
     def _search(self, fit: RowFit) -> RowFit:
         """Choose the value of a row, from the pilot and the runs that have missed."""
         pilot = self.get_pilot()
+        feedback = fit.feedback or self.feedback or pilot.feedback
+        found = self._search_with(fit, feedback)
+        if found.spec or self.keeps_feedback or feedback == NO_FEEDBACK:
+            return found
+        # The size may need a value that the error feedback refuses.
+        plain = self._search_with(replace(fit, feedback=NO_FEEDBACK), NO_FEEDBACK)
+        if plain.spec:
+            if not is_refused(plain.spec, feedback, layout_of(pilot.updates[0][0])):
+                return found
+            self.announce(describe_fallback(plain.spec))
+        return plain
+
+    def _search_with(self, fit: RowFit, feedback: str) -> RowFit:
+        pilot = self.get_pilot()
         try:
             found = fit_size(
                 fit.method,
                 pilot.updates,
                 fit.target,
-                feedback=self.feedback or pilot.feedback,
+                feedback=feedback,
                 num_rounds=max(round(self.count_messages()), 1),
                 overhead=pilot.overhead,
                 observed=fit.missed,

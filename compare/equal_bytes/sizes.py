@@ -34,10 +34,15 @@ class SizedUplink(NamedTuple):
     num_bytes: int | None
 
     def __str__(self) -> str:
+        return f"{self.method} for {self.size}"
+
+    @property
+    def size(self) -> str:
+        """The size in words, such as "2 kB"."""
         if self.num_bytes is None:
-            return f"{self.method} for {_DEFAULT_SIZE}"
+            return _DEFAULT_SIZE
         unit = next(x for x, factor in _UNITS.items() if self.num_bytes >= factor)
-        return f"{self.method} for {self.num_bytes / _UNITS[unit]:.15g} {unit}"
+        return f"{self.num_bytes / _UNITS[unit]:.15g} {unit}"
 
     @classmethod
     def parse(cls, uplink: str) -> SizedUplink | None:

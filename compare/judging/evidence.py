@@ -2,13 +2,14 @@
 
 import math
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from fractions import Fraction
+from itertools import chain, pairwise
 from statistics import stdev
 from typing import Self
 
 from ..intervals import compute_margin
 from ..record import CONTROL
-from .direction import find_direction, is_training_metric, measure_harm
+from .direction import find_direction, is_score, is_training_metric, measure_harm
 from .effect import Pair, compute_mean, pair_last_values
 from .measurements import Measurements
 from .units import Unit, choose_unit
@@ -24,6 +25,12 @@ _MATTERS_IN_TRAINING = 0.05
 _ROUNDING = 1e-6
 #: A loss of this many times the control's largest deviation needs no more seeds.
 _OBVIOUS = 10.0
+#: If the control has not moved a metric, only a collapse is obvious: a share must lose
+#: this much of its range, and a count this much of its largest value.
+_COLLAPSE_OF_SHARE = 0.15
+_COLLAPSE_OF_COUNT = 1 / 3
+#: A difference below this fraction of a metric comes from the rounding of a mean.
+_MEAN_ROUNDING = 1e-12
 
 
 @dataclass(frozen=True)
@@ -119,7 +126,8 @@ class Evidence:
 
     def is_negligible(self, amount: float) -> bool:
         """Return whether an amount is only rounding, or too small to be shown."""
-        return abs(amount) <= 1e-12 * self.scale or self.unit.is_negligible(amount)
+        is_rounding = abs(amount) <= _MEAN_ROUNDING * self.scale
+        return is_rounding or self.unit.is_negligible(amount)
 
     def extrapolate(self, factor: float) -> Self:
         """Return the evidence of ``factor`` times the seeds, with the same spread."""
@@ -154,6 +162,8 @@ def weigh_metric(results: Measurements, pairs: list[Pair], metric: str) -> Evide
     least_harm = min(measure_harm(metric, gap, results.directions) for gap in gaps)
     deviation = _find_deviation(results, metric)
     obvious = max(_OBVIOUS * deviation, _ACCEPTABLE * scale)
+    if deviation <= _MEAN_ROUNDING * scale:  # which says nothing about the noise
+        obvious = max(obvious, _measure_collapse(metric, [*chain(*curves)]))
     return Evidence(
         metric,
         direction,
@@ -169,6 +179,23 @@ def weigh_metric(results: Measurements, pairs: list[Pair], metric: str) -> Evide
         is_obvious=not is_finite or least_harm > obvious,
         control_deviation=deviation,
     )
+
+
+def _measure_collapse(metric: str, values: list[float]) -> float:
+    """Return the loss that one test sample cannot explain, from plain Flower's values.
+
+    Any metric without negative values may count samples, as an error rate does.
+    """
+    largest = max(values, default=0.0)
+    if is_score(metric):
+        whole = 1 if largest <= 1 else 100
+        # The scores of a tiny test set are multiples of one sample's share.
+        shares = (Fraction(value / whole).limit_denominator(1000) for value in values)
+        num_samples = math.lcm(*(share.denominator for share in shares))
+        return whole * max(_COLLAPSE_OF_SHARE, 1.01 / max(num_samples, 3))
+    if min(values, default=0.0) < 0:
+        return 0.0
+    return max(_COLLAPSE_OF_COUNT * largest, _COLLAPSE_OF_SHARE * (largest <= 1))
 
 
 def _measure_progress(curves: list[list[float]], direction: int) -> float:

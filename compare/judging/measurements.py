@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from fl_lowrank.errors import SettingError
 
 from ..equal_bytes.fitting import RowFit
+from ..paper.facets import Facets
 from ..record import CONTROL, PLAIN, RunRecord, compute_message_bytes
 from .direction import find_direction, is_about_machine
 from .effect import Effect, Pair, compute_effect, read_last_values
@@ -28,6 +29,9 @@ class Measurements:
     app_name: str = field(default="", init=False)
     fits: dict[str, RowFit] = field(default_factory=dict, init=False)
     command: tuple[str, str] = field(default=("--seeds ", ""), init=False)
+    metric: str = field(default="", init=False)
+    facets: dict[str, Facets] = field(default_factory=dict, init=False)
+    own_names: dict[str, str] = field(default_factory=dict, init=False)
 
     @property
     def effects(self) -> dict[str, Effect]:

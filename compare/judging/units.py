@@ -26,16 +26,21 @@ class Unit:
 
     @property
     def is_of_score(self) -> bool:
-        """Whether values are percentages, and their changes are points."""
+        """Whether changes are points."""
         return self.suffix == _POINTS
+
+    @property
+    def is_of_share(self) -> bool:
+        """Whether values lie between 0 and 1, and are shown as percentages."""
+        return self.is_of_score and self.factor != 1
 
     def is_negligible(self, amount: float) -> bool:
         """Return whether a change is far below the precision of the printed values."""
         return bool(self.suffix) and abs(amount) * self.factor < _NEGLIGIBLE
 
     def format_value(self, value: float) -> str:
-        """Format a value with about four digits; a score as a percentage."""
-        if self.is_of_score and math.isfinite(value):
+        """Format a value with about four digits; a share as a percentage."""
+        if self.is_of_share and math.isfinite(value):
             return f"{value * self.factor:.2f}%"
         if not value or not math.isfinite(value):
             return f"{value:g}"
@@ -71,19 +76,25 @@ class Unit:
 def choose_unit(results: Measurements, metric: str) -> Unit:
     """Return points for a score, and otherwise percent of plain Flower's value.
 
-    A metric keeps its own unit if that value is almost zero next to a difference.
+    A score must lie between 0 and 1 in all runs, or else between 0 and 100. A metric
+    keeps its own unit if that value is almost zero next to a difference.
     """
-    curves = (run.curves.get(metric, {}) for run, _ in results.list_pairs(PLAIN))
-    finite = (x for curve in curves for x in curve.values() if math.isfinite(x))
-    largest = max(finite, default=0.0) / (1 + _ROUNDING)
-    if is_score(metric) and largest <= 100:
+    values = [
+        value
+        for name in (*results.runs, CONTROL)
+        for _, run in results.list_pairs(name)
+        for value in run.curves.get(metric, {}).values()
+        if math.isfinite(value)
+    ]
+    largest = max(values, default=0.0) / (1 + _ROUNDING)
+    if is_score(metric) and min(values, default=0.0) >= 0 and largest <= 100:
         return Unit(100.0 if largest <= 1 else 1.0, _POINTS)
     plain = pair_last_values(results.list_pairs(PLAIN), metric)
     size = abs(compute_mean(value for value, _ in plain))
     gaps = (
-        abs(compute_mean(new - old for old, new in values))
+        abs(compute_mean(new - old for old, new in last))
         for name in (*results.runs, CONTROL)
-        if (values := pair_last_values(results.list_pairs(name), metric))
+        if (last := pair_last_values(results.list_pairs(name), metric))
     )
     if 0 < size < math.inf and not any(
         _MAX_RATIO * size <= gap < math.inf for gap in gaps

@@ -52,8 +52,9 @@ class Verdict:
     ``"worse"``
         A degradation is measurable, whether or not it matters: it exceeds the noise and
         0.1% of the metric. Or, even with one seed, every run is worse by over 5% and
-        ten times the control's largest deviation. Or replies are lost, or a metric is
-        no longer finite.
+        ten times the control's largest deviation; if the control has not moved the
+        metric, by more than one test sample could explain, such as 15 points of a
+        score. Or replies are lost, or a metric is no longer finite.
     ``"no visible loss"``
         For every metric, the interval excludes a degradation above its tolerance, or
         else above 5%. Plain Flower must also train visibly: in a metric with a
@@ -120,6 +121,26 @@ def judge_setting(results: Measurements, name: str) -> Verdict:
     if findings.evidence and not has_noise:
         parts.append(_FIXED_SEED if results.has_fixed_seed else one_run)
     return Verdict(kind, " ".join(parts))
+
+
+def describe_harm(results: Measurements, name: str, baseline: str) -> str:
+    """Continue a row's name with why it has failed or is worse; "" if neither holds."""
+    findings = collect_findings(results, name)
+    if findings is None:
+        return "failed in at least one run"
+    if results.is_model_constant:
+        return ""
+    rating, cause = "worse", [x for x in findings.losses if x.matters]
+    if lost := findings.num_lost_replies:
+        return f"is worse than {baseline}: it {_describe_lost_replies(lost)}"
+    if not cause:
+        rating, cause = "possibly worse", findings.list_large_losses()
+    if not cause and (cause := findings.losses) and cause[0].direction:
+        rating = "slightly worse"
+    if not cause:
+        return ""
+    difference = describe_difference(cause[0], findings.metrics)
+    return f"is {rating} than {baseline}: {difference}{describe_certainty(cause[0])}"
 
 
 def list_violations(results: Measurements) -> Iterator[str]:

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import cycle
+from itertools import cycle, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,8 @@ BASELINE_COLOR = "black"
 DEFAULT_COLOR = "tab:red"
 #: Approximate number of markers on a long curve.
 _NUM_MARKED = 12
+#: The least distance between given ticks, as a share of the axis.
+_TICK_GAP = 0.12
 _MARKERS = "osD^vP*X<>"
 _LINES = ("-", "--", "-.", ":")
 #: Vector formats embed TrueType fonts (type 42), since publishers reject matplotlib's
@@ -49,7 +51,8 @@ class Panel:
     """One subplot, with its curves by name.
 
     ``log`` names the logarithmic axes, e.g. ``"xy"``. ``mark`` is the y value of a
-    horizontal reference line.
+    horizontal reference line. ``xticks`` replace the usual ticks; of those that would
+    touch, the earlier one is shown.
     """
 
     xlabel: str
@@ -58,6 +61,7 @@ class Panel:
     title: str = ""
     log: str = ""
     mark: float | None = None
+    xticks: Sequence[float] = ()
 
 
 def draw_panels(
@@ -75,7 +79,7 @@ def draw_panels(
     """Draw a grid of panels; curves with the same name have the same style in each.
 
     ``size`` is the size of one panel in inches. The font size is 10 points. With
-    ``nested``, each curve is thinner than the last, so that equal curves stay visible.
+    ``nested``, each curve has smaller markers than the last, so that none is hidden.
     ``colors`` is as in `choose_styles`. ``task`` is the line above the panels.
     ``with_pdf`` also saves the figure as a PDF of the same name.
     """
@@ -84,9 +88,9 @@ def draw_panels(
     figure, all_axes = new_figure(-(-len(panels) // num_columns), num_columns, size)
     looks = choose_styles(names, colors)
     if nested:
-        widths = np.linspace(min(1.5 * len(looks), 5.5), 1, len(looks))
-        for look, width in zip(looks.values(), widths, strict=True):
-            look.update(linewidth=width, marker="o", markersize=2 * width + 1)
+        sizes = np.linspace(min(2.5 * len(looks) + 1, 10), 3, len(looks))
+        for look, marker_size in zip(looks.values(), sizes, strict=True):
+            look.update(marker="o", markersize=marker_size)
     legend = [all_axes[0].plot([], [], **looks[x], label=x)[0] for x in names]
     for axes, panel in zip(all_axes, panels, strict=False):
         draw_panel(axes, panel, looks)
@@ -112,6 +116,8 @@ def draw_panel(
     axes.set(title=panel.title, xlabel=panel.xlabel, ylabel=panel.ylabel)
     make_literal(axes.title, axes.xaxis.label, axes.yaxis.label)
     scale_axes(axes, panel.log, is_narrow=is_narrow)
+    if panel.xticks:
+        _write_given_ticks(axes.xaxis, panel.xticks)
     axes.grid(alpha=0.3)
 
 
@@ -194,6 +200,21 @@ def assign_colors(
     return {x: (fixed or {}).get(x) or next(palette) for x in dict.fromkeys(names)}
 
 
+def color_rows(
+    methods: Mapping[str, str], baselines: Iterable[str], defaults: Iterable[str]
+) -> dict[str, str]:
+    """Return the color of each row: that of its method, which ``methods`` names.
+
+    The methods of the first uncompressed row, and of the first row with the default
+    preset, have the same colors in every report.
+    """
+    fixed = {}
+    for color, rows in ((DEFAULT_COLOR, defaults), (BASELINE_COLOR, baselines)):
+        fixed |= {methods[row]: color for row in islice(rows, 1)}
+    colors = assign_colors(methods.values(), fixed)
+    return {row: colors[method] for row, method in methods.items()}
+
+
 def choose_styles(
     names: Sequence[str], colors: Mapping[str, str] | None = None
 ) -> dict[str, dict[str, Any]]:
@@ -225,6 +246,20 @@ def _marker_positions(curve: int, count: int, num_points: int) -> tuple[int, int
     """
     step = max(-(-num_points // _NUM_MARKED), 1)
     return step * curve // count, step
+
+
+def _write_given_ticks(axis: Axis, ticks: Sequence[float]) -> None:
+    """Label these values of a logarithmic axis, which then reaches all of them."""
+    from matplotlib.ticker import NullLocator
+
+    axis.set_ticks(ticks)
+    low, high = axis.get_view_interval()
+    shown: list[float] = []
+    for tick in ticks:
+        if all(abs(np.log(tick / x)) > _TICK_GAP * np.log(high / low) for x in shown):
+            shown.append(tick)
+    axis.set_ticks(sorted(shown), [f"{tick:,.6g}" for tick in sorted(shown)])
+    axis.set_minor_locator(NullLocator())
 
 
 def _write_plain_ticks(axis: Axis, *, is_narrow: bool) -> None:

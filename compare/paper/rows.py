@@ -6,18 +6,28 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class Metric:
-    """A metric's key in a CSV file and its title; values are shown times `factor`."""
+    """A metric's key in a CSV file and its title; values are shown times `factor`.
+
+    `average` says which evaluations a value is the mean of, if there are several.
+    """
 
     key: str
     title: str
     unit: str = ""
     factor: float = 1
     digits: int = 3
+    average: str = ""
 
     @property
     def difference_unit(self) -> str:
         """The unit of a difference between two values."""
         return "points" if self.unit == "%" else self.unit
+
+    @property
+    def axis_label(self) -> str:
+        """The title with the unit, and in a second line what is averaged."""
+        unit = f" ({self.unit})" if self.unit else ""
+        return f"{self.title}{unit}\n{self.average}".rstrip()
 
 
 @dataclass(frozen=True)
@@ -76,17 +86,15 @@ class PaperRows:
         What the headers call the rows to which the differences refer.
     column : str
         The swept setting whose values are the table's columns; empty for none.
+    notes : Sequence of str
+        What a reader must know, and the numbers do not show.
     """
 
     rows: Sequence[PaperRow]
     metrics: Sequence[Metric]
     baseline: str
     column: str = ""
-
-
-def describe_sweep(values: Mapping[str, str]) -> str:
-    """Name the values of swept settings, as in "alpha=0.1, lr=0.03"."""
-    return ", ".join(f"{key}={value}" for key, value in values.items())
+    notes: Sequence[str] = ()
 
 
 def name_column(setting: str) -> str:

@@ -6,7 +6,8 @@ from pathlib import Path
 import numpy as np
 
 from .drawing import Curve, Panel, save_figure
-from .rows import Metric, PaperRow, PaperRows, describe_sweep
+from .facets import describe_sweep
+from .rows import Metric, PaperRow, PaperRows
 from .traffic_figure import DPI, plot_panels
 
 _XLABEL = "Uplink per client and round (kB, log scale)"
@@ -24,7 +25,14 @@ def write_sizes_figure(path: Path, paper: PaperRows, colors: Mapping[str, str]) 
     rows.sort(key=lambda row: row.is_uncompressed)
     titles = list(dict.fromkeys(describe_sweep(x.sweep) for x in rows if x.sweep))
     is_one_method = len({row.method for row in rows}) == 1
-    ylabel = metric.title + (" (%)" if metric.unit == "%" else "")
+    ylabel = metric.axis_label
+    if any(row.results[metric].deviation is not None for row in rows):
+        ylabel += "\nBars: standard deviation over seeds"
+    ticks = sorted(row.target / 1000 for row in rows if row.target)
+    ticks += [
+        x.message_bytes / 1000 for x in rows if not (x.target or x.is_uncompressed)
+    ]
+    ticks = [float(f"{tick:.3g}") if tick % 1 else tick for tick in ticks if tick]
     panels, line_colors, levels = [], {}, set()
     for title in titles or [""]:
         lines: dict[str, list[PaperRow]] = {}
@@ -37,7 +45,7 @@ def write_sizes_figure(path: Path, paper: PaperRows, colors: Mapping[str, str]) 
                 line_colors[name] = colors[row.name]
         levels |= {name for name, own in lines.items() if own[0].is_uncompressed}
         curves = {name: _create_curve(own, rows, metric) for name, own in lines.items()}
-        panels.append(Panel(_XLABEL, ylabel, curves, title, log="x"))
+        panels.append(Panel(_XLABEL, ylabel, curves, title, log="x", xticks=ticks))
     figure = plot_panels(panels, line_colors, levels=levels)
     save_figure(figure, path, DPI, with_pdf=True)
 

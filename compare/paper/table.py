@@ -4,10 +4,13 @@ import csv
 import io
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TextIO
 
-from .rows import Metric, PaperRow, PaperRows, Result, describe_sweep, name_column
+from .facets import describe_sweep
+from .latex import escape_latex
+from .rows import Metric, PaperRow, PaperRows, Result, name_column
 
 type Row = dict[str, str | float | None]
 #: A column's name, and its unit.
@@ -17,22 +20,6 @@ type Column = tuple[Header, list[str]]
 #: A spreadsheet evaluates a cell that starts with one of these characters.
 _FORMULA_STARTS = ("=", "+", "-", "@")
 _MARKDOWN_SPECIAL = re.compile(r"[\\`*_\[\]<>|&~$]")
-_LATEX_ESCAPES = str.maketrans(
-    {character: rf"\{character}" for character in "&%$#_{}"}
-    | {
-        "\\": r"\textbackslash{}",
-        "~": r"\textasciitilde{}",
-        "^": r"\textasciicircum{}",
-        "<": r"\textless{}",
-        ">": r"\textgreater{}",
-        "|": r"\textbar{}",
-        '"': r"\texttt{\char34}",
-        "`": r"\textasciigrave{}",
-        "'": r"\textquotesingle{}",
-        # Braces prevent ligatures, and keep these from the preceding \\.
-        **{character: f"{{{character}}}" for character in "-*["},
-    }
-)
 
 
 def format_markdown(paper: PaperRows) -> str:
@@ -44,7 +31,9 @@ def format_markdown(paper: PaperRows) -> str:
         [":--", *["--:"] * (len(headers) - 1)],
         *([_escape_markdown(name), *numbers] for name, *numbers in rows),
     ]
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+    table = "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+    notes = " ".join(map(_escape_markdown, _list_notes(paper)))
+    return f"{table}\n{notes}\n" if notes else table
 
 
 def format_latex(paper: PaperRows) -> str:
@@ -59,13 +48,15 @@ def format_latex(paper: PaperRows) -> str:
         r"% Needs \usepackage{booktabs}.",
         rf"\begin{{tabular}}{{l{'r' * (len(headers) - 1)}}}",
         r"\toprule",
-        join([_escape_latex(name) for name in names]),
-        join([_escape_latex(unit and f"({unit})") for unit in units]),
+        join([escape_latex(name) for name in names]),
+        join([escape_latex(unit and f"({unit})") for unit in units]),
         r"\midrule",
-        *(join([_escape_latex(x), *map(_format_math, rest)]) for x, *rest in rows),
+        *(join([escape_latex(x), *map(_format_math, rest)]) for x, *rest in rows),
         r"\bottomrule",
         r"\end{tabular}",
     ]
+    if notes := [escape_latex(note) for note in _list_notes(paper)]:
+        lines += [r"\par\smallskip", r"\parbox{\linewidth}{\footnotesize", *notes, "}"]
     return "\n".join(lines) + "\n"
 
 
@@ -77,9 +68,9 @@ def format_csv(paper: PaperRows) -> str:
         line: Row = {"setting": row.name, "num_seeds": row.num_seeds}
         line["baseline"] = row.baseline
         for metric in paper.metrics:
-            result = row.results[metric]
+            result, is_score = row.results[metric], metric.difference_unit == "points"
             line[metric.key], line[f"{metric.key}_std"] = result.mean, result.deviation
-            name = f"{metric.key}_difference" + "_points" * (metric.unit == "%")
+            name = f"{metric.key}_difference" + "_points" * is_score
             line[name] = result.difference
             line[f"{name}_low"], line[f"{name}_high"] = result.interval or (None, None)
         line["message_bytes"] = row.message_bytes or None
@@ -96,6 +87,14 @@ FORMATS: Mapping[str, Callable[[PaperRows], str]] = {
     "latex": format_latex,
     "csv": format_csv,
 }
+
+
+def print_table(paper: PaperRows, form: str, caveats: Iterable[str]) -> None:
+    """Print a table, and to standard error the caveats and what a CSV cannot hold."""
+    print(FORMATS[form](paper), end="", flush=True)
+    notes = [*_describe_averages(paper), *paper.notes] if form == "csv" else []
+    for note in filter(None, dict.fromkeys([*notes, *caveats])):
+        print(note, file=sys.stderr)
 
 
 def write_rows(file: TextIO, rows: Sequence[Row], line_end: str = "\r\n") -> None:
@@ -123,6 +122,23 @@ def format_megabytes(size_bytes: float) -> str:
 def format_kilobytes(size_bytes: float) -> str:
     """Format bytes as kilobytes, with at least three significant digits."""
     return format_megabytes(1000 * size_bytes)
+
+
+def _describe_averages(paper: PaperRows) -> Iterator[str]:
+    for metric in paper.metrics[-1:]:
+        if metric.average:
+            yield f"{metric.title}: {metric.average}."
+
+
+def _list_notes(paper: PaperRows) -> Iterator[str]:
+    """Yield the sentences below a table: how to read it, and then the rows' notes."""
+    yield from _describe_averages(paper)
+    results = [row.results[x] for row in paper.rows for x in paper.metrics[-1:]]
+    if any(x.deviation is not None for x in results):
+        yield "± is the standard deviation over the seeds."
+    if any(x.interval for x in results):
+        yield "Brackets hold the 95% confidence interval, paired by seed."
+    yield from paper.notes
 
 
 def _tabulate(paper: PaperRows) -> tuple[list[Header], list[list[str]]]:
@@ -192,10 +208,6 @@ def _format_range(numbers: Sequence[str]) -> str:
 
 def _escape_markdown(text: str) -> str:
     return _MARKDOWN_SPECIAL.sub(r"\\\g<0>", " ".join(text.split()))
-
-
-def _escape_latex(text: str) -> str:
-    return " ".join(text.split()).translate(_LATEX_ESCAPES).replace("±", r"$\pm$")
 
 
 def _format_math(cell: str) -> str:

@@ -33,9 +33,16 @@ def plot_traffic(
     xlabel: str = BOTH_DIRECTIONS,
 ) -> Figure:
     """Plot curves against bytes, in one panel without a title; see `plot_panels`."""
+    return plot_panels([build_traffic_panel(xlabel, ylabel, curves)], colors, size)
+
+
+def build_traffic_panel(
+    xlabel: str, ylabel: str, curves: Mapping[str, Curve], title: str = ""
+) -> Panel:
+    """Return a panel of curves against bytes, with their bands if they are few."""
     if len(curves) > _MAX_BANDS:
         curves = {name: replace(curve, spread=None) for name, curve in curves.items()}
-    return plot_panels([Panel(xlabel, ylabel, curves, log="x")], colors, size)
+    return Panel(xlabel, ylabel, curves, title, log="x")
 
 
 def plot_panels(

@@ -1,6 +1,5 @@
 """The plots of a comparison."""
 
-import re
 from pathlib import Path
 
 import numpy as np
@@ -10,31 +9,30 @@ from fl_lowrank.runtime import extras
 
 from ..judging.measurements import Measurements
 from ..paper.drawing import (
-    BASELINE_COLOR,
-    DEFAULT_COLOR,
     Curve,
     Panel,
-    assign_colors,
+    color_rows,
     draw_panels,
 )
 from ..paper.sizes_figure import write_sizes_figure
 from ..record import CONTROL, PLAIN
-from ..storage.out_folder import SIZES_FIGURE
+from ..storage.written import MAX_METRIC_NAME, SIZES_FIGURE, name_figure
 from ..wording import describe_seeds, format_count
+from .names import get_facets, show_facets
 from .paper import list_paper_rows
 
-_MAX_NAME = 60
-_COLORS = {PLAIN: BASELINE_COLOR, "default": DEFAULT_COLOR, AUTO: DEFAULT_COLOR}
+_DEFAULTS = "default", AUTO
 
 
 def draw_metrics(results: Measurements, folder: Path) -> None:
     """Plot each metric that is not constant, and the main one against the uplink."""
     extras.load("matplotlib", "plots", "Plotting")
     task = _describe_task(results)
-    methods = {name: name for name in (*results.runs, CONTROL)}
-    methods |= {name: x.method for name, x in results.fits.items() if name in methods}
-    by_method = assign_colors(methods.values(), _COLORS)
-    colors = {name: by_method[method] for name, method in methods.items()}
+    facets = {name: show_facets(results, name) for name in (*results.runs, CONTROL)}
+    defaults = (x for x in facets if get_facets(results, x).whole_method in _DEFAULTS)
+    methods = {name: x.whole_method for name, x in facets.items()}
+    by_column = color_rows(methods, [PLAIN], defaults)
+    colors = {facets[name].label: color for name, color in by_column.items()}
     paper = list_paper_rows(results)
     if paper.metrics and any(row.message_bytes for row in paper.rows[1:]):
         write_sizes_figure(folder / f"{SIZES_FIGURE}.png", paper, colors)
@@ -43,7 +41,7 @@ def draw_metrics(results: Measurements, folder: Path) -> None:
     for number, metric in enumerate(results.runs[PLAIN][0].curves):
         if metric in constant:
             continue
-        stem = re.sub(r"\W", "-", metric)[:_MAX_NAME]
+        stem = name_figure(metric)
         if stem.casefold() in taken:
             stem += f".{number}"
         taken.add(stem.casefold())
@@ -84,17 +82,18 @@ def _create_panels(results: Measurements, metric: str) -> list[Panel]:
             x, y = np.array([pairs.mean(axis=0) for pairs in seeds]).T
             low = np.array([pairs[:, 1].min() for pairs in seeds])
             high = np.array([pairs[:, 1].max() for pairs in seeds])
-            by_round[name] = Curve(rounds, y, spread=(low, high))
+            label = show_facets(results, name).label
+            by_round[label] = Curve(rounds, y, spread=(low, high))
             shown = (rounds > 0) & np.isfinite(y)  # a log scale has no zero
             if shown.any():
-                by_bytes[name] = Curve(
+                by_bytes[label] = Curve(
                     x[shown], y[shown], spread=(low[shown], high[shown])
                 )
     count = len(results.list_pairs(PLAIN))
     title = f"Mean and range of {count} seeds" if count > 1 else ""
-    label = metric[:_MAX_NAME]
-    panels = [Panel("Round", label, by_round, title)]
+    ylabel = metric[:MAX_METRIC_NAME]
+    panels = [Panel("Round", ylabel, by_round, title)]
     if by_bytes:
         traffic = "Uplink + downlink of all clients (MB)"
-        panels.append(Panel(traffic, label, by_bytes, title, log="x"))
+        panels.append(Panel(traffic, ylabel, by_bytes, title, log="x"))
     return panels

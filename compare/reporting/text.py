@@ -72,11 +72,17 @@ def _select_rows(comparison: Measurements, effects: Mapping[str, Effect]) -> lis
         return max(gaps) / (abs(metrics[name]) + max(gaps)) if any(gaps) else 0.0
 
     required = set(comparison.match_tolerances())
+    chosen = (
+        comparison.match_metrics(comparison.metric, "--metric")
+        if comparison.metric
+        else []
+    )
+    required.update(chosen)
     for setting in comparison.runs.keys() - {PLAIN}:
         if findings := collect_findings(comparison, setting):
             required.update(findings.list_cited_metrics())
     omitted = {*comparison.list_constant_metrics(), *comparison.list_timers()}
-    names = [name for name in metrics if name not in omitted]
+    names = [name for name in metrics if name not in omitted or name in chosen]
     names.sort(key=lambda x: not find_direction(x, comparison.directions))
     moved = sorted(names, key=measure_change, reverse=True)[:_MAX_METRICS]
     return [name for name in names if name in required or name in moved]

@@ -92,6 +92,13 @@ def extract_frames(stack: Iterable[tuple[FrameType, int]]) -> traceback.StackSum
     return traceback.StackSummary.extract(iter(kept))
 
 
+def describe_plain_failure(error: str) -> str:
+    """Introduce the error of the first run, which may be a limit of this command."""
+    if error.rpartition("\n")[2].startswith("expected "):  # an exception names its type
+        return f"this app cannot be compared:\n{error}"
+    return f"the app fails with plain Flower:\n{error}"
+
+
 def explain_failure(record: RunRecord) -> str:
     """Return why a finished run is useless, or an empty text."""
     errors = record.client_errors
@@ -108,7 +115,8 @@ def explain_failure(record: RunRecord) -> str:
     if not (record.num_federations or record.error):
         return (
             "expected the script to call start_server, start_simulation or "
-            "run_simulation, found no such call"
+            "run_simulation, found no such call. If it runs Flower's Server itself, "
+            "pass its strategy and its clients to compare_app"
         )
     if not (calls or record.error):
         return "expected the server to send messages to its clients, found none"

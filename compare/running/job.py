@@ -1,7 +1,7 @@
 """`Job`: what the processes of one run are told."""
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ class Job:
     With ``secret``, its processes authenticate each other. ``plain_exception`` is the
     ``caught_exception`` of the first plain run, and ``plain_crash`` its ``late_error``.
     A pilot has a ``pilot_folder`` for its updates, and ends after a few rounds.
+    The ``omitted_imports`` are modules of ``--import`` that the run does not get.
     """
 
     app: App | Scripts
@@ -27,6 +28,7 @@ class Job:
     plain_exception: str = ""
     plain_crash: str = ""
     pilot_folder: Path | None = None
+    omitted_imports: Collection[str] = ()
     secret: bytes = field(default_factory=secrets.token_bytes, repr=False)
 
     @property

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, Context, Message
@@ -28,6 +28,7 @@ from fl_lowrank.parsing.values import is_none, parse_path
 from fl_lowrank.research.moments import KEY as MOMENTS_KEY
 from fl_lowrank.strategies import Compressed, CompressedGrid, Ledger, overrides
 from fl_lowrank.strategies.precision.uplink import Uplink
+from fl_lowrank.strategies.reporting.round_metrics import METRIC_KEYS
 from fl_lowrank.strategies.settings import Arguments
 
 from ..equal_bytes.pilot import record_updates
@@ -40,6 +41,7 @@ from .seeds import entropy, restore_entropy, seed_temporarily
 
 #: With these settings, a wrapper leaves all messages as in plain Flower.
 _PLAIN = {"uplink": None, "downlink": None, "moments": None, "feedback": "ef"}
+#: The keys that a ledger has for every round.
 _LEDGER_KEYS = frozenset(Ledger().round(0))
 
 
@@ -82,6 +84,7 @@ class Pairing(Patches):
         self._mod = CompressionMod()
         import_module("fl_lowrank.clients.serving")  # before any message is timed
         self._ledgers: list[Ledger] = []
+        self._wrappers: dict[int, Compressed] = {}
         self._is_started = False
         self._num_starts = 0
         self._has_strategy = False
@@ -156,6 +159,8 @@ class Pairing(Patches):
 
     def _get_attribute(self, get: Any, strategy: Strategy, name: str) -> Any:
         value = get(strategy, name)
+        if issubclass(type(strategy), Compressed):  # another strategy may hold it
+            self._wrappers[id(strategy)] = cast(Compressed, strategy)
         if name == "start" and inspect.ismethod(value) and not self._is_started:
             return partial(self._start, strategy)
         return value
@@ -178,16 +183,30 @@ class Pairing(Patches):
             self._is_started = was_started
         self.recorder.has_ended = True
         if isinstance(result, Result):
-            added = _LEDGER_KEYS if self._ledgers else ()
             for source, rounds in (
                 ("server", result.evaluate_metrics_serverapp),
                 ("evaluate", result.evaluate_metrics_clientapp),
                 ("train", result.train_metrics_clientapp),
             ):
                 for round_, metrics in rounds.items():
-                    own = {k: v for k, v in (metrics or {}).items() if k not in added}
+                    own = dict(metrics or {})
+                    if source == "train":
+                        own = self._remove_ledger_keys(own)
                     self.record.report(source, rounds_before + round_, own)
         return result
+
+    def _remove_ledger_keys(self, metrics: dict[str, Any]) -> dict[str, Any]:
+        """Return a round's training metrics without those that a wrapper has added.
+
+        A wrapper adds all keys of its ledger that the app does not use, or none.
+        """
+        added = METRIC_KEYS
+        for wrapper in list(self._wrappers.values()):
+            if run := wrapper._current_run:
+                added -= run.progress.app_keys
+        if not added & _LEDGER_KEYS <= metrics.keys():
+            return metrics
+        return {key: value for key, value in metrics.items() if key not in added}
 
     def _evaluate(
         self, evaluate: Any, rounds_before: int, /, *args: Any, **kwargs: Any

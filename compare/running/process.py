@@ -139,12 +139,16 @@ def _prepare_folder(folder: Path, job: Job, relocation: Relocation) -> dict[str,
     moved = [str(startup), str(relocation.copy), *map(relocation.move, paths)]
     (folder / "job").write_bytes(pickle.dumps((job, relocation, moved, os.getpid())))
     (folder / "status").write_text("starting")
-    modules = os.environ.get(plugins.MODULES, "").split(",")
+    modules = (
+        relocation.move(module).replace(",", "%2C")
+        for module in plugins.list_shared_modules()
+        if module not in job.omitted_imports
+    )
     return {
         **_SLEEPING_THREADS,
         **os.environ,
         # The app may import the same files from its copy.
-        plugins.MODULES: ",".join(map(relocation.move, modules)),
+        plugins.MODULES: ",".join(modules),
         guard.RUN_VARIABLE: str(folder),
         VARIABLE: str(folder / "clients"),
         "FLWR_TELEMETRY_ENABLED": "0",

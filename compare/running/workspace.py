@@ -74,7 +74,7 @@ class Workspace:
     ----------
     written, imported : set
         The original paths of the files that the runs have written, and of the modules
-        that they have imported.
+        that the last run has imported.
     """
 
     def __init__(self, folder: Path, shared: Iterable[str | Path]) -> None:
@@ -156,7 +156,7 @@ class Workspace:
         def restore(path: Path) -> Path:
             return self._top / path.relative_to(root) if root in path.parents else path
 
-        self.imported.update(map(restore, imported))
+        self.imported = set(map(restore, imported))
         self.written.update(
             restore(x) for x, *_ in self._list_copy(root) - self._copied
         )

@@ -2,7 +2,9 @@
 
 import hashlib
 import platform
-from collections.abc import Callable, Iterable, Mapping
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
@@ -31,6 +33,11 @@ class Origin:
     written : list
         The files that the app has written, and the redirected output of the commands,
         which do not count.
+    imports : dict
+        The hash of each file of ``--import`` that so far only the runs with its
+        compressors have needed. Such a file counts for these runs alone.
+    app_imports : list
+        The files of ``--import`` that other runs have needed, which count for all runs.
     """
 
     folder: str
@@ -38,13 +45,30 @@ class Origin:
     options: dict[str, str]
     files: dict[str, str]
     written: list[str] = field(default_factory=list)
+    imports: dict[str, str] = field(default_factory=dict)
+    app_imports: list[str] = field(default_factory=list)
 
-    def add_observations(self, workspace: Workspace) -> None:
-        """Add the files that the runs so far have written or imported."""
+    def add_observations(self, workspace: Workspace, own: Collection[Path]) -> None:
+        """Add what the last run has written or imported, besides its `own` imports."""
         # Source code that changes during the runs has been edited.
         self.add_written(str(x) for x in workspace.written if x.suffix != ".py")
-        new = (path for path in workspace.imported if str(path) not in self.files)
-        self.files |= _hash_files(new)
+        modules = {x for x in workspace.imported if x.resolve() not in own}
+        for path in _list_needed(self.imports, modules, workspace.folder):
+            self.files[path] = self.imports.pop(path)
+            self.app_imports.append(path)
+        self.files |= _hash_files(x for x in modules if str(x) not in self.files)
+
+    def add_call(self, now: Origin) -> None:
+        """Add the outputs and the imports of a further call with the same runs."""
+        self.add_written(now.written)
+        self.imports |= {
+            k: x for k, x in now.imports.items() if k not in self.app_imports
+        }
+
+    def list_edited_imports(self, now: Origin) -> list[str]:
+        """Name the files of ``--import`` that have been edited since."""
+        edited = (k for k, x in now.imports.items() if self.imports.get(k, x) != x)
+        return [Path(path).name for path in edited]
 
     def add_written(self, paths: Iterable[str]) -> None:
         """Add files that do not count."""
@@ -66,7 +90,9 @@ class Origin:
 
     def _list_changed_files(self, now: Origin) -> list[str]:
         """Return the files that were edited, removed or added, but not by the runs."""
-        inputs = (self.files.keys() | now.files.keys()) - {*self.written, *now.written}
+        of_rows = {*self.imports, *now.imports}.difference(self.app_imports)
+        ignored = {*self.written, *now.written, *of_rows}
+        inputs = (self.files.keys() | now.files.keys()) - ignored
         hashes = now.files | _hash_files(map(Path, inputs - now.files.keys()))
         return sorted(x for x in inputs if hashes.get(x) != self.files.get(x))
 
@@ -78,11 +104,13 @@ def describe_origin(
     options: Mapping[str, object],
     workspace: Workspace,
     scripts: Iterable[Path],
+    imports: Iterable[Path],
     is_ignored: Callable[[Path], bool],
 ) -> Origin:
     """Return the origin of the runs that would start now.
 
-    The ``scripts`` count even if they are shared.
+    The ``scripts`` count even if they are shared. ``imports`` are the files of
+    ``--import``.
     """
     versions = {
         "fl-lowrank": fl_lowrank.__version__,
@@ -100,7 +128,25 @@ def describe_origin(
     }
     files = _hash_files([*inputs, *scripts])
     outputs = sorted(map(str, workspace.list_outputs()))
-    return Origin(str(workspace.folder), versions, hashes, files, outputs)
+    return Origin(
+        str(workspace.folder), versions, hashes, files, outputs, _hash_files(imports)
+    )
+
+
+def _list_needed(
+    imports: Iterable[str], modules: Collection[Path], app: Path
+) -> list[str]:
+    """Return the files that are among the modules, or that those of the app name.
+
+    An app can run a file without an import, for example in another process.
+    """
+    paths = {str(path.resolve()) for path in modules}
+    code = b""
+    for path in modules:
+        with suppress(OSError):
+            code += path.read_bytes() if app in path.parents else b""
+    quoted = set(re.findall(r"""([\w.-]+\.py)['"]""", code.decode(errors="replace")))
+    return [x for x in imports if x in paths or Path(x).name in quoted]
 
 
 def _is_clutter(path: Path) -> bool:

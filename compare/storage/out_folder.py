@@ -11,7 +11,7 @@ import re
 import secrets
 import shutil
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -21,27 +21,22 @@ from fl_lowrank.compressors.registry import CLASSES
 from fl_lowrank.runtime.files import write_atomically
 
 from ..equal_bytes.fitting import RowFit
-from ..record import SOURCES, Call, RunRecord
+from ..imports import Import, select_imports
+from ..paper.own_names import LABELS_FILE
+from ..record import Call, RunRecord
 from ..running.progress import show
 from ..running.workspace import Workspace
+from ..wording import join_names
 from .origin import Origin
-
-#: The figure of the main metric against the bytes of the uplink.
-SIZES_FIGURE = "uplink-bytes"
-_LOGS = "logs"
-_KEPT = "kept-runs"
-_SERIES = f"{_KEPT}/series.json"
-_RUN_FILES = (f"{_KEPT}/*.json", f"{_LOGS}/*seed-*.log")
-#: All that this or an earlier release writes. The folder may hold other files too.
-_RESULTS = (
-    "comparison.txt",
-    "comparison.json",
-    *(f"{source}-*.{suffix}" for source in SOURCES for suffix in ("png", "pdf")),
-    *(f"{SIZES_FIGURE}.{suffix}" for suffix in ("png", "pdf")),
-    *_RUN_FILES,
+from .written import (
+    KEPT,
+    LOGS,
+    SERIES_FILE,
+    UNREADABLE,
+    list_results,
+    list_run_files,
+    select_results,
 )
-#: What a missing, damaged or foreign file causes.
-_UNREADABLE = (OSError, ValueError, KeyError, TypeError, AttributeError)
 
 
 @dataclass
@@ -64,6 +59,12 @@ class Series:
         The settings that the latest call has asked for, by `name_files`.
     fits : dict
         The values that ``--uplink-bytes`` has fitted, by `name_files`.
+    refused : list
+        The settings whose compressor the error feedback has refused, by `name_files`.
+    runs : list
+        The stems of the files of all runs that have started.
+    owns_folder : bool
+        See `is_only_for_results`.
     """
 
     origin: Origin
@@ -74,17 +75,25 @@ class Series:
     id: str = field(default_factory=secrets.token_hex)
     rows: list[str] = field(default_factory=list)
     fits: dict[str, RowFit] = field(default_factory=dict)
+    refused: list[str] = field(default_factory=list)
+    runs: list[str] = field(default_factory=list)
+    owns_folder: bool = True
 
 
 class OutFolder:
     """Opens a folder for runs of the given origin, and says what it keeps or moves."""
 
     def __init__(
-        self, path: Path, origin: Origin, seeds: int, rows: Sequence[str]
+        self,
+        path: Path,
+        origin: Origin,
+        seeds: int,
+        rows: Sequence[str],
+        *,
+        owns_folder: bool,
     ) -> None:
         self._path = path.resolve()
-        self.logs = self._path / _LOGS
-        self.own_folders = self.logs, self._path / _KEPT
+        self.own_folders = self._path / LOGS, self._path / KEPT
         series = _read_series(path)
         if series is None:
             change = "the folder has no runs that this version can reuse"
@@ -93,6 +102,8 @@ class OutFolder:
                 change = "this call has fewer seeds"
             elif not set(series.rows) <= set(rows):
                 change = "this call omits earlier settings"
+                if edited := series.origin.list_edited_imports(origin):
+                    change = f"--import {join_names(edited)} has changed"
         if change:
             earlier = _move_results(path)
             series = _restore_runs(path, origin)
@@ -101,19 +112,20 @@ class OutFolder:
                 show(f"{outcome}, since {change}. Moved the results to {earlier}.\n")
         self.series = series or Series(origin, seeds)
         self.series.seeds, self.series.rows = seeds, list(rows)
-        self.series.origin.add_written(origin.written)
+        self.series.owns_folder = owns_folder
+        self.series.origin.add_call(origin)
         for folder in self.own_folders:
             folder.mkdir(parents=True, exist_ok=True)
         self.keep_series()
 
     def keep_series(self) -> None:
         """Store what the runs have in common."""
-        self._write(_SERIES, asdict(self.series))
+        self._write(SERIES_FILE, asdict(self.series))
 
     def load_run(self, stem: str) -> RunRecord | None:
         """Return a finished run, or None if it has to run."""
         try:
-            stored = json.loads((self._path / _KEPT / f"{stem}.json").read_bytes())
+            stored = json.loads((self._path / KEPT / f"{stem}.json").read_bytes())
             if stored["series"] != self.series.id:
                 return None
             record = RunRecord(**stored["run"])
@@ -122,13 +134,22 @@ class OutFolder:
                 metric: {int(round_): value for round_, value in curve.items()}
                 for metric, curve in record.reported.items()
             }
-        except _UNREADABLE:
+        except UNREADABLE:
             return None
         return record
 
-    def record_files(self, workspace: Workspace, changed_files: list[str]) -> None:
-        """Store which files the runs have imported, written, and changed in place."""
-        self.series.origin.add_observations(workspace)
+    def begin_run(self, stem: str) -> Path:
+        """Note that a run starts, and return the path of its log."""
+        self.series.runs = sorted({*self.series.runs, stem})
+        self.keep_series()
+        return self._path / LOGS / f"{stem}.log"
+
+    def record_files(
+        self, workspace: Workspace, changed_files: list[str], imports: Sequence[Import]
+    ) -> None:
+        """Store what a run with some `imports` has imported, written and changed."""
+        own = {path for x in imports for path in x.sources}
+        self.series.origin.add_observations(workspace, own)
         self.series.changed_files = changed_files
         self.keep_series()
 
@@ -137,50 +158,58 @@ class OutFolder:
         self.keep_series()
         if not record.error:
             content = {"series": self.series.id, "run": asdict(record)}
-            self._write(f"{_KEPT}/{stem}.json", content)
+            self._write(f"{KEPT}/{stem}.json", content)
 
     def _write(self, name: str, content: dict[str, Any]) -> None:
         write_atomically(self._path / name, [json.dumps(content).encode()])
 
 
-def name_files(name: str, settings: Mapping[str, str]) -> str:
+def name_files(
+    name: str, settings: Mapping[str, str], imports: Sequence[Import]
+) -> str:
     """Return the start of the file names of a setting, which identifies its runs.
 
     Another ``--import`` may give a compressor's name another meaning, so the files of
-    custom compressors count too. `Origin` notices when they are edited.
+    custom compressors count too, and so does the content of their `imports`.
     """
-    words = re.findall(r"\w+", " ".join(settings.values()).lower())
+    specs = " ".join(settings.values())
+    words = re.findall(r"\w+", specs.lower())
     custom = sorted((CLASSES.keys() & words) - BUILTIN_NAMES)
     files = [inspect.getfile(CLASSES[word]) for word in custom]
     stem = re.sub(r"\W+", "-", name)[:40].strip("-")
     if not settings:
         return stem
-    identity = repr((name, sorted(settings.items()), files))
+    sources = sorted(
+        y for x in select_imports(imports, specs) for y in x.sources.items()
+    )
+    identity = repr((name, sorted(settings.items()), files, sources))
     return f"{stem}-{zlib.crc32(identity.encode()):08x}"
 
 
-def is_result(path: Path) -> bool:
-    """Return whether a file is named like a result of this or another comparison."""
-    return any(map(path.match, _RESULTS))
+def is_only_for_results(folder: Path, outputs: Collection[Path]) -> bool:
+    """Return whether a folder had no other files when a comparison first used it.
+
+    `outputs` are the files to which the command's output is redirected.
+    """
+    if series := _read_series(folder):
+        return series.owns_folder
+    files = {path for path in folder.rglob("*") if path.is_file()}
+    return files <= {*select_results(files), *outputs, folder / LABELS_FILE}
 
 
 def _read_series(folder: Path) -> Series | None:
     try:
-        stored = json.loads((folder / _SERIES).read_bytes())
+        stored = json.loads((folder / SERIES_FILE).read_bytes())
         fits = {key: RowFit(**fit) for key, fit in stored.get("fits", {}).items()}
         return Series(**stored | {"origin": Origin(**stored["origin"]), "fits": fits})
-    except _UNREADABLE:
+    except UNREADABLE:
         return None
-
-
-def _list_files(folder: Path, patterns: tuple[str, ...]) -> list[Path]:
-    return [x.relative_to(folder) for pattern in patterns for x in folder.glob(pattern)]
 
 
 def _move_results(folder: Path) -> Path | None:
     """Move the results to a new subfolder, and return it; None if there are none."""
-    names = _list_files(folder, _RESULTS)
-    if not set(names) - {Path(_SERIES)}:
+    names = list_results(folder)
+    if not set(names) - {Path(SERIES_FILE)}:
         return None
     targets = (folder / f"earlier-{number}" for number in itertools.count(1))
     target = next(path for path in targets if not path.exists())
@@ -203,8 +232,8 @@ def _restore_runs(folder: Path, origin: Origin) -> Series | None:
     }
     if not matching:
         return None
-    source = max(matching, key=lambda x: len(_list_files(x, _RUN_FILES)))
-    for name in _list_files(source, _RUN_FILES):
+    source = max(matching, key=lambda x: len(list_run_files(x)))
+    for name in list_run_files(source):
         (folder / name).parent.mkdir(exist_ok=True)
         shutil.copy2(source / name, folder / name)
     return matching[source]

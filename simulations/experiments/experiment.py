@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from fl_lowrank.compare.equal_bytes.sizes import SizedUplink
+from fl_lowrank.compare.paper.facets import Facets
 from fl_lowrank.defaults import AUTO
 
 from ..common.command import check_overrides
@@ -27,20 +28,28 @@ class Run:
     ----------
     name : str
         Folder of its results in the experiment's folder: ``setting/seed-n``.
-    setting : str
-        Name of the setting in tables and figures.
+    facets : Facets
+        The method, size and swept values of the run's row.
     rate_notes : Mapping[str, str]
         A line for each learning rate that was chosen for the run, by the rate's key.
     sized_uplink : SizedUplink, optional
         What the uplink is fitted to. Until then, `settings` has the default uplink.
+    keeps_feedback : bool
+        Whether the user or the row has chosen the error feedback.
     """
 
     name: str
-    setting: str
+    facets: Facets
     num_clients: int
     settings: Settings
     rate_notes: Mapping[str, str] = field(default_factory=dict, hash=False)
     sized_uplink: SizedUplink | None = None
+    keeps_feedback: bool = False
+
+    @property
+    def setting(self) -> str:
+        """The name of the run's row in tables and figures."""
+        return self.facets.label
 
     @property
     def notes(self) -> tuple[str, ...]:
@@ -70,6 +79,8 @@ class Experiment:
         Printed below the report if the user has changed the dataset or the model.
     options : Mapping[str, Mapping[str, Any]]
         The values that `comparing` has given to each setting, by name.
+    origins : Mapping[str, str]
+        The name that each of these settings had before.
     takes_uplinks : bool
         Whether each ``--uplink`` adds a row.
     adam_rates : Mapping[str, float]
@@ -86,6 +97,7 @@ class Experiment:
     description: str = ""
     other_task_note: str = ""
     options: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    origins: Mapping[str, str] = field(default_factory=dict)
     takes_uplinks: bool = False
     adam_rates: Mapping[str, float] = field(default_factory=_ADAM_RATES.copy)
     choose_dataset: Callable[[], str] | None = None
@@ -111,17 +123,15 @@ class Experiment:
         with each combination. The uplink ``auto`` is labelled by the `preset`.
         """
         self._check(options)
-        settings, by_row = {}, {}
+        settings, by_row, origins = {}, {}, {}
         for name, changes in self.settings.items():
             for values in itertools.product(*options.values()):
                 chosen = dict(zip(options, values, strict=True))
-                labels = [
-                    _label_option(key, value, chosen.get("preset", preset))
-                    for key, value in chosen.items()
-                ]
-                row = ", ".join([name] * bool(name) + labels)
+                config = {"uplink": AUTO, "preset": preset, **changes, **chosen}
+                row = _describe_row(name, chosen, config).label
+                origins[row] = name
                 settings[row], by_row[row] = {**changes, **chosen}, chosen
-        return replace(self, settings=settings, options=by_row)
+        return replace(self, settings=settings, options=by_row, origins=origins)
 
     def runs(self, overrides: Mapping[str, Any], num_clients: int | None) -> list[Run]:
         """List the runs, one per setting and seed, with the user's overrides applied.
@@ -130,14 +140,16 @@ class Experiment:
         """
         if self.choose_dataset is not None:
             common = {"dataset": self.choose_dataset(), **self.common}
-            chosen = replace(self, common=common, choose_dataset=None)
-            return chosen.runs(overrides, num_clients)
+            with_data = replace(self, common=common, choose_dataset=None)
+            return with_data.runs(overrides, num_clients)
         self._check(overrides)
         clients = self.num_clients if num_clients is None else num_clients
         found = []
         folders: dict[str, str] = {}
         for name, config in self._configs(overrides):
-            setting = name or uplink_label(str(config["uplink"]), str(config["preset"]))
+            origin, chosen = self.origins.get(name, name), self.options.get(name, {})
+            facets = _describe_row(origin, chosen, config)
+            setting = facets.label
             if setting not in folders:
                 folders[setting] = _new_folder(setting, folders.values())
             sources = {key: make_absolute(config[key]) for key in SOURCE_KEYS}
@@ -151,7 +163,8 @@ class Experiment:
                 config["uplink"] = AUTO
             settings = Settings.from_run_config(config | sources)
             run = f"{folders[setting]}/seed-{settings.seed}"
-            found.append(Run(run, setting, clients, settings, notes, sized))
+            keeps = "feedback" in {*self.settings[name], *overrides}
+            found.append(Run(run, facets, clients, settings, notes, sized, keeps))
         return found
 
     def select_note(self, runs: Iterable[Run]) -> str:
@@ -176,10 +189,22 @@ class Experiment:
                 yield name, config | {"seed": seed} | dict(overrides)
 
 
-def _label_option(key: str, value: object, preset: str) -> str:
-    if key != "uplink":
-        return f"{key}={value}"
-    return preset if value == AUTO else str(value)
+def _describe_row(
+    name: str, chosen: Mapping[str, Any], config: Mapping[str, Any]
+) -> Facets:
+    """Return the facets of a row with a `name`, or "", and the `chosen` values."""
+    uplink = uplink_label(chosen.get("uplink", config["uplink"]), config["preset"])
+    sized = SizedUplink.parse(uplink)
+    sweep = {key: str(value) for key, value in chosen.items() if key != "uplink"}
+    facets = Facets(sized.method, sized.size) if sized else Facets(uplink)
+    if "uplink" in chosen:
+        place = list(chosen).index("uplink")
+        return replace(facets, sweep=sweep, group=name, place=place)
+    if name == uplink or not (name or sweep):
+        return replace(facets, sweep=sweep)
+    if name and not sized:
+        return Facets(name, sweep=sweep)
+    return replace(facets, sweep=sweep, group=name, place=None)
 
 
 def _new_folder(setting: str, others: Collection[str]) -> str:

@@ -7,20 +7,15 @@ values from the files of the row's runs.
 
 import re
 from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from fl_lowrank.compare.paper.facets import Facets
+
 from ..storage.compressor_calls import CompressorCall, list_calls
-from ..storage.results import RunFolder, read_names, write_names
+from ..storage.results import RunFolder
+from ..storage.rows import read_facets, write_facets
 from .experiment import Run
-
-
-def split_label(label: str) -> tuple[str, str]:
-    """Split a label into the experiment's own row, and the values of repeated flags."""
-    for comma in re.finditer(", ", label):
-        row = label[: comma.start()]
-        if row.count("(") == row.count(")"):
-            return row, label[comma.end() :]
-    return label, ""
 
 
 class RowLabels:
@@ -33,22 +28,27 @@ class RowLabels:
     def __init__(self, runs: Sequence[Run], root: Path) -> None:
         self._root = root
         by_row = {run.setting: run for run in runs}
+        self._facets = {row: run.facets for row, run in by_row.items()}
         self._folders = {row: run.row_folder for row, run in by_row.items()}
         self._rows = {folder: row for row, folder in self._folders.items()}
         self._fitted = {row for row, run in by_row.items() if run.sized_uplink}
         self._current = {row: _list_named_calls(run) for row, run in by_row.items()}
         self._given = {row: self._list_given_arguments(row) for row in by_row}
 
-    def read(self) -> dict[str, str]:
-        """Return the label of each row, for the runs that the folder holds now."""
+    def read(self) -> dict[str, Facets]:
+        """Return the facets of each row, for the runs that the folder holds now."""
         return {
             row: self._label_row(row, self._read_calls(row)) for row in self._folders
         }
 
     def write(self, runs: Iterable[Run]) -> None:
         """Store the labels of the runs' rows."""
-        labels, folders = self.read(), (run.row_folder for run in runs)
-        write_names(self._root, {x: labels[self._rows[x]] for x in folders})
+        labels = self.read()
+        rows = {
+            x.row_folder: _add_feedback(labels[self._rows[x.row_folder]], x)
+            for x in runs
+        }
+        write_facets(self._root, rows)
 
     def include_run(self, run: Run) -> None:
         """Store a label that also holds for a run that starts with today's defaults."""
@@ -56,7 +56,7 @@ class RowLabels:
         current = self._current[row]
         if self._read_stored_label(row) != self._label_row(row, [current]):
             label = self._label_row(row, [*self._read_calls(row), current])
-            write_names(self._root, {run.row_folder: label})
+            write_facets(self._root, {run.row_folder: _add_feedback(label, run)})
 
     def _read_calls(self, row: str) -> list[list[CompressorCall] | None]:
         """Return the compressors of each run of a row, as `RunFolder.read_calls`."""
@@ -66,8 +66,9 @@ class RowLabels:
         folders = [x for x in map(RunFolder, paths) if x.read_config() is not None]
         return [calls for folder in folders for calls in folder.read_calls()]
 
-    def _read_stored_label(self, row: str) -> str:
-        return read_names(self._root).get(self._folders[row], row)
+    def _read_stored_label(self, row: str) -> Facets:
+        stored = read_facets(self._root).get(self._folders[row], self._facets[row])
+        return replace(stored, feedback="")
 
     def _list_given_arguments(self, row: str) -> set[tuple[str, str]]:
         """Return the compressor and the key of each argument that a row sets."""
@@ -75,18 +76,29 @@ class RowLabels:
         calls = (call for part in parts for call in part or () if str(call) in row)
         return {(call.name, key) for call in calls for key in call.given}
 
-    def _label_row(self, row: str, parts: Sequence[list[CompressorCall] | None]) -> str:
+    def _label_row(
+        self, row: str, parts: Sequence[list[CompressorCall] | None]
+    ) -> Facets:
         """Return the label on which all parts of a row's runs agree, or the row."""
         others = (given for other, given in self._given.items() if other != row)
         shown = {argument for given in others for argument in given}
-        labels = {
-            self._read_stored_label(row) if calls is None else _fill(row, calls, shown)
+        facets = self._facets[row]
+        filled = (
+            self._read_stored_label(row)
+            if calls is None
+            else _fill(facets, calls, shown)
             for calls in parts or [self._current[row]]
-        }
+        )
+        labels = {x.label: x for x in filled}
         # After an edit, another row may spell out the earlier default.
-        if len(labels) > 1 or labels & self._folders.keys():
-            return row
-        return labels.pop()
+        if len(labels) > 1 or labels.keys() & self._folders.keys():
+            return facets
+        return labels.popitem()[1]
+
+
+def _add_feedback(facets: Facets, run: Run) -> Facets:
+    """Say if a run has lost its error feedback since the rows were listed."""
+    return replace(facets, feedback=run.facets.feedback)
 
 
 def _list_named_calls(run: Run) -> list[CompressorCall]:
@@ -98,11 +110,17 @@ def _list_named_calls(run: Run) -> list[CompressorCall]:
 
 
 def _fill(
-    row: str, calls: Iterable[CompressorCall], shown: Collection[tuple[str, str]]
-) -> str:
-    """Add the values of the `shown` arguments to the compressors in a row's name."""
-    label = row
-    for call in calls:
-        complete = call.format([key for name, key in shown if name == call.name])
-        label = complete.join(re.split(rf"\b{re.escape(str(call))}", label))
-    return label
+    facets: Facets, calls: Sequence[CompressorCall], shown: Collection[tuple[str, str]]
+) -> Facets:
+    """Add the values of the `shown` arguments to the spec strings of a row."""
+
+    def fill(spec: str) -> str:
+        for call in calls:
+            complete = call.format([key for name, key in shown if name == call.name])
+            spec = complete.join(re.split(rf"\b{re.escape(str(call))}", spec))
+        return spec
+
+    sweep = {
+        key: fill(x) if key == "downlink" else x for key, x in facets.sweep.items()
+    }
+    return replace(facets, method=fill(facets.method), sweep=sweep)

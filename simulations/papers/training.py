@@ -39,7 +39,7 @@ def train(
     """Run federated training once per seed; runs that the folder holds are reused.
 
     `changes` overrides the default run config. The results, per seed, are "accuracy"
-    (in percent, the mean of the last five evaluations), "final" (the accuracy of the
+    (in percent, as in the report), "final" (the accuracy of the
     final model), and the megabytes "up" and "down".
     """
     for seed in range(num_seeds):

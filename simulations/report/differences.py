@@ -8,14 +8,14 @@ import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from statistics import stdev
 
-from fl_lowrank.compare.intervals import compute_standard_error
+from fl_lowrank.compare.intervals import compute_margin, compute_standard_error
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.parsing.templates import parse_template
 
 from ..config import Settings
 from ..errors import SimulationError
-from ..experiments.labels import split_label
 from ..storage.results import DURATION_SETTINGS, changed_settings, stored_settings
 from .baseline import COMPRESSION_SETTINGS
 from .summary import IDENTITY, Summary
@@ -42,11 +42,9 @@ class Difference:
     @property
     def interval(self) -> tuple[float, float] | None:
         """The 95% confidence interval of the mean by Student's t, if it has one."""
-        from scipy.special import stdtrit  # slow to import
-
         if self.standard_error is None:
             return None
-        margin = float(stdtrit(len(self.by_seed) - 1, 0.975)) * self.standard_error
+        margin = compute_margin(stdev(self.by_seed), len(self.by_seed))
         return self.mean - margin, self.mean + margin
 
 
@@ -60,7 +58,7 @@ def choose_baseline(summaries: Sequence[Summary], name: str) -> list[Summary]:
     for list_names in (
         lambda row: (row.name, row.label),
         lambda row: (row.fit.method, row.method_name) if row.fit else (),
-        lambda row: (split_label(row.label)[0], row.settings.get("uplink")),
+        lambda row: (row.facets.parts[0], row.method_name, row.settings.get("uplink")),
     ):
         chosen = [bool(name and spellings & {*list_names(row)}) for row in summaries]
         if any(chosen):
@@ -86,12 +84,10 @@ def find_baseline(summary: Summary, summaries: Sequence[Summary]) -> Summary | N
         candidates = [s for s in candidates if _trains_alike(s, summary)]
         size = summary.fit.target if summary.fit else None
         candidates = [s for s in candidates if s.fit is None or s.fit.target == size]
-    variant = split_label(summary.label)[1]
+    sweep = summary.facets.sweep
     return max(
         candidates,
-        key=lambda s: (
-            split_label(s.label)[1] == variant if s.chosen_as else s.is_uncompressed
-        ),
+        key=lambda s: s.facets.sweep == sweep if s.chosen_as else s.is_uncompressed,
         default=None,
     )
 

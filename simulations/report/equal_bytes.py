@@ -1,17 +1,16 @@
 """The table, notes and figure of the rows that ``--uplink-bytes`` has fitted."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from fl_lowrank.compare.equal_bytes.fitting import describe_downlinks
-from fl_lowrank.compare.paper import sizes_figure as figure
+from fl_lowrank.compare.paper import sizes_figure
 from fl_lowrank.compare.paper.table import format_kilobytes
 
 from ..storage.fits import read_fits
 from .colors import choose_colors
 from .paper import list_paper_rows
 from .summary import Summary
-from .sweep import split_facets
 from .tables import ResultTable
 
 
@@ -36,11 +35,17 @@ def describe_misses(root: Path, summaries: Sequence[Summary]) -> Iterator[str]:
     for row in summaries:
         if row.fit is not None:
             yield from row.fit.describe_miss(row.name, row.message_bytes)
-            sweep = split_facets(row).sweep
-            size = round(row.fit.target), *sweep.items()
+            size = round(row.fit.target), *row.facets.sweep.items()
             downlinks.append((size, row.bytes_down))
     yield from dict.fromkeys(x.failure for x in read_fits(root).values() if x.failure)
     yield from describe_downlinks(downlinks)
+
+
+def list_missing_rows(root: Path, names: Mapping[str, str]) -> list[str]:
+    """Name each method that could not reach a size, by the user's `names`."""
+    failed = (fit for fit in read_fits(root).values() if fit.failure)
+    notes = (x.describe_failure(names.get(x.method, x.method)) for x in failed)
+    return list(dict.fromkeys(notes))
 
 
 def write_sizes_figure(path: Path, summaries: Sequence[Summary]) -> bool:
@@ -48,5 +53,5 @@ def write_sizes_figure(path: Path, summaries: Sequence[Summary]) -> bool:
     if len({row.fit.target for row in summaries if row.fit}) < 2:
         return False
     colors = choose_colors(summaries)
-    figure.write_sizes_figure(path, list_paper_rows(summaries), colors)
+    sizes_figure.write_sizes_figure(path, list_paper_rows(summaries), colors)
     return True

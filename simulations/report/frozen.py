@@ -1,4 +1,4 @@
-"""Count the traffic of a model with frozen parameters against an ordinary app.
+"""The reference for the ratios of a model with frozen parameters.
 
 The simulation's messages hold the whole model. An ordinary app sends frozen parameters
 once to each client and never back, so their other copies must not count as savings.
@@ -13,13 +13,15 @@ from fl_lowrank.strategies.reporting.formatting import Traffic
 
 from ..storage.results import FROZEN, NUM_SERVED, Round
 
-#: The key that `discount_frozen` adds to a round: the models that clients received.
+#: Keys that `add_references` adds to a round: the models that clients received, and the
+#: estimated downlink bytes of the frozen parameters for clients without a model.
 NUM_MODELS = "num_models"
+FIRST_COPIES = "bytes_down_frozen"
 FROZEN_NOTE = (
-    "Uncompressed traffic is counted as in an ordinary app, which sends the frozen "
-    "parameters once to each client, and never back."
+    "The ratios refer to an ordinary app, which sends the frozen parameters once to "
+    "each client, and never back. An uncompressed row may send them in every round, "
+    "and thus more than that app."
 )
-_SENT_KEYS = {"up": ["bytes_up"], "down": ["bytes_down", "bytes_down_evaluate"]}
 
 
 def measure_frozen_share(config: Mapping[str, Any]) -> float:
@@ -33,64 +35,37 @@ def list_frozen(config: Mapping[str, Any]) -> list[str]:
     return list(config.get(FROZEN, {}).get("arrays", ()))
 
 
-def discount_frozen(rounds: Sequence[Round], config: Mapping[str, Any]) -> list[Round]:
-    """Remove the copies of frozen parameters that an ordinary app would not send.
-
-    They leave the uncompressed sizes. They also leave the bytes of a direction that is
-    not compressed, which then stands for the ordinary app.
-    """
+def add_references(rounds: Sequence[Round], config: Mapping[str, Any]) -> list[Round]:
+    """Add to each round the bytes that an ordinary app would send in each direction."""
     if not (share := measure_frozen_share(config)):
         return list(rounds)
     size = config[FROZEN]["bytes"]
-
-    def total(*keys: str) -> float:
-        return float(sum(entry.get(key, 0) for entry in rounds for key in keys))
-
-    def read_models(entry: Round, direction: str) -> float:
-        dense = f"bytes_{direction}_dense"
-        return float(entry.get(dense, 0) - entry.get(f"{dense}_moments", 0))
-
-    is_plain = {
-        direction: total(*keys) - total(f"bytes_{direction}_moments")
-        >= sum(read_models(entry, direction) for entry in rounds)
-        for direction, keys in _SENT_KEYS.items()
-    }
-    discounted, num_served = [], 0
-    for entry in map(dict, rounds):
+    extended, num_served = [], 0
+    for entry in rounds:
         num_new = max(entry.get(NUM_SERVED, 0) - num_served, 0)
         num_served += num_new
-        entry[NUM_MODELS] = read_models(entry, "down") * share / size
-        copies = {
-            "up": share * read_models(entry, "up"),
-            "down": max(share * read_models(entry, "down") - num_new * size, 0),
+        up, down = (entry.get(f"bytes_{x}_dense", 0) for x in ("up", "down"))
+        frozen_up = share * (up - entry.get("bytes_up_dense_moments", 0))
+        frozen_down = share * (down - entry.get("bytes_down_dense_moments", 0))
+        sent = entry.get("bytes_down", 0) + entry.get("bytes_down_evaluate", 0)
+        added = {
+            "bytes_up_reference": up - frozen_up,
+            "bytes_down_reference": down - max(frozen_down - num_new * size, 0),
+            NUM_MODELS: frozen_down / size,
+            FIRST_COPIES: min(share * sent, num_new * size),
         }
-        for direction, extra in copies.items():
-            if extra:
-                entry[f"bytes_{direction}_dense"] -= extra
-                if is_plain[direction]:
-                    _discount_sent(entry, direction, extra, share)
-        discounted.append(entry)
-    return discounted
+        extended.append(entry | added)
+    return extended
 
 
 def count_traffic(frozen: Mapping[str, Any], ledger: Ledger) -> Traffic:
-    """Count a run's bytes for its log, as `discount_frozen` does for the report."""
+    """Return a run's bytes and their reference for its log, as in the report."""
     sums = Counter({NUM_SERVED: len(ledger.clients)})
     for entry in ledger.rounds():
         sums.update({k: int(x) for k, x in entry.items() if k.startswith("bytes_")})
-    (total,) = discount_frozen([sums], {FROZEN: frozen})
-    up, down = (
-        (round(sum(total[key] for key in keys)), round(total[f"bytes_{name}_dense"]))
-        for name, keys in _SENT_KEYS.items()
+    (total,) = add_references([dict(sums)], {FROZEN: frozen})
+    down = sums["bytes_down"] + sums["bytes_down_evaluate"]
+    return (
+        (sums["bytes_up"], round(total["bytes_up_reference"])),
+        (down, round(total["bytes_down_reference"])),
     )
-    return up, down
-
-
-def _discount_sent(entry: Round, direction: str, extra: float, share: float) -> None:
-    """Subtract bytes from a round's messages, first from those for evaluation."""
-    entry[f"bytes_{direction}_socket"] -= extra
-    if direction == "down":
-        evaluated = min(share * entry["bytes_down_evaluate"], extra)
-        entry["bytes_down_evaluate"] -= evaluated
-        extra -= evaluated
-    entry[f"bytes_{direction}"] -= extra

@@ -21,7 +21,8 @@ from ..storage.results import (
     stored_settings,
 )
 from .differences import find_baseline
-from .summary import METRIC_NAMES, Summary, choose_metrics
+from .paper import describe_metric
+from .summary import Summary, choose_metrics
 from .task_line import describe_rows
 
 UNCOMPRESSED, UNLIMITED = "uncompressed", "no limit"
@@ -48,11 +49,11 @@ def write_limits_figure(path: Path, summaries: Sequence[Summary]) -> bool:
     metrics += [LIMITED] * all(row.has_metric(LIMITED) for row in rows)
     panels = []
     for metric in metrics:
-        factor, unit = (1, "") if metric == "loss" else (100, " (%)")
-        results = [factor * row.read_results(metric) for row in rows]
+        shown = describe_metric(rows, metric)
+        results = [shown.factor * row.read_results(metric) for row in rows]
         levels = {name: results.pop(0).mean() for name in references}
         points = [(x, y.tolist()) for x, y in zip(limits, results, strict=True)]
-        panels.append(build_panel(METRIC_NAMES[metric] + unit, points, levels))
+        panels.append(build_panel(shown.axis_label, points, levels))
     draw_limits(path, panels, describe_rows(rows))
     return True
 
@@ -68,7 +69,7 @@ def build_panel(
     curves = {name: Curve(ends, (y, y)) for name, y in levels.items()}
     spread = list(map(min, results)), list(map(max, results))
     curves["limited"] = Curve(limits, list(map(np.mean, results)), spread=spread)
-    return Panel("Limit (bytes per round)", ylabel, curves, log="x")
+    return Panel("Limit (bytes per round)", ylabel, curves, log="x", xticks=limits)
 
 
 def draw_limits(path: Path, panels: Sequence[Panel], task: str) -> None:

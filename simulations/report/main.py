@@ -3,7 +3,6 @@
 ``fl-lowrank simulate report runs/NAME`` regenerates them.
 """
 
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -12,6 +11,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
+from fl_lowrank.compare.paper import table as paper_table
 from fl_lowrank.compare.paper.table import FORMATS, format_megabytes
 from fl_lowrank.compare.wording import format_count
 from fl_lowrank.defaults import AUTO
@@ -24,7 +24,12 @@ from ..storage.results import LIMITED
 from .array_report import array_table
 from .baseline import SOURCE
 from .differences import Difference, find_baseline, name_baseline, subtract_baseline
-from .equal_bytes import describe_misses, tabulate_sizes, write_sizes_figure
+from .equal_bytes import (
+    describe_misses,
+    list_missing_rows,
+    tabulate_sizes,
+    write_sizes_figure,
+)
 from .figures import write_figure, write_picture, write_traffic
 from .frozen import FROZEN_NOTE, measure_frozen_share
 from .graph_report import draw, graph_table
@@ -42,6 +47,7 @@ from .summary import (
     METRIC_NAMES,
     Summary,
     choose_metrics,
+    describe_average,
 )
 from .tables import ResultTable, format_accuracy
 from .tradeoff import write_tradeoff
@@ -59,6 +65,7 @@ def write_report(
     arrays: bool = False,
     picture: Path | None = None,
     baseline: str | None = None,
+    metric: str = "",
 ) -> None:
     """Print the tables of an experiment, and save them and its plots in its folder.
 
@@ -67,8 +74,9 @@ def write_report(
     `arrays` adds a table of the bytes of each array in a client's message.
     `picture` is a further file, for the overview of `write_picture`.
     `baseline` names the row to which the paired differences refer.
+    `metric` replaces the main metric in these differences and in the figures.
     """
-    rows = read_rows(root, baseline)
+    rows = read_rows(root, baseline, metric)
     if rows.has_graph:
         if picture is not None:
             raise build_graph_error(root, "--picture", "curves.png")
@@ -81,15 +89,28 @@ def write_report(
         console.print(Text(rows.warning), soft_wrap=True)
 
 
-def print_table(root: Path, form: str, baseline: str | None = None) -> None:
+def print_table(root: Path, form: str, baseline: str | None, metric: str) -> None:
     """Print the table for a paper, and to standard error what its readers must know."""
-    rows = read_rows(root, baseline)
+    rows = read_rows(root, baseline, metric)
     if rows.has_graph:
         raise build_graph_error(root, "--format", "summary.csv")
-    print(FORMATS[form](list_paper_rows(rows.all)), end="")
-    for note in *_list_notes(root, rows), rows.warning:
-        if note:
-            print(note, file=sys.stderr)
+    missing = list_missing_rows(root, rows.own[0].own_names)
+    paper = replace(
+        list_paper_rows(rows.all), notes=[*missing, *_describe_frozen(rows)]
+    )
+    paper_table.print_table(paper, form, [*_list_notes(root, rows), rows.warning])
+
+
+def _describe_frozen(rows: Rows) -> Iterator[str]:
+    """Keep a paper's readers from taking copies of frozen parameters for a saving."""
+    for row in rows.own:
+        if row.is_uncompressed and measure_frozen_share(row.config):
+            up, down = map(format_megabytes, (row.reference_up, row.reference_down))
+            yield (
+                f"{row.name} sends the frozen parameters in every round. An app that "
+                f"sends them once needs {up} MB of uplink, and {down} MB of downlink "
+                "including evaluation."
+            )
 
 
 def _report_decentralised(
@@ -114,6 +135,9 @@ def _report_federated(
         console.print(table)
         console.print()
     console.print(_communication_table(rows))
+    if reference := _reference_table(rows):
+        console.print()
+        console.print(reference)
     for note in _list_notes(root, found):
         console.print(Text(note))
     for summary in found.own if arrays else ():
@@ -181,7 +205,7 @@ def _skip_locked_file(console: Console) -> Iterator[None]:
 def _conclusion(summary: Summary, baseline: Summary | None) -> str:
     """Summarize a run: the final accuracy or loss, and the traffic."""
     reference = f" (plain Flower: {_quality(baseline)})" if baseline else ""
-    dense = baseline.bytes_up if baseline else summary.bytes_up_dense
+    dense = baseline.bytes_up if baseline else summary.reference_up
     traffic, directions = f"{_short_megabytes(summary.bytes_up)} uplink", ""
     # Plain Flower's downlink is as large as its uplink.
     if summary.bytes_down < dense / 2:
@@ -222,11 +246,12 @@ def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
     )
     if is_text:
         headers = ["Test loss"]
-        caption = "Test loss: nats per character, after the last round"
+        caption = f"{_describe_results(summaries, 'loss')} In nats per character."
     else:
         has_clock = any(summary.hours[-1] for summary in summaries)
         unit = "Time" if has_clock else "Rounds"
-        count = _count_averaged(summaries)
+        counts = sorted({summary.num_averaged for summary in summaries})
+        count = " to ".join(dict.fromkeys(map(str, (counts[0], counts[-1]))))
         mean = (
             "Test\naccuracy"
             if count == "1"
@@ -235,10 +260,8 @@ def _training_table(summaries: Sequence[Summary], target: float) -> ResultTable:
         headers = [mean, "Final\naccuracy"]
         if shows_target:
             headers.append(f"{unit}\nto {target:.0%}\naccuracy")
-        caption = f"Test accuracy: {_describe_average(summaries)}"
-    if any(len(summary.runs) > 1 for summary in summaries):
-        caption += ", ± standard deviation over seeds"
-    caption += ".\nnmse: mean squared compression error, relative to the squared norm"
+        caption = _describe_results(summaries, "accuracy")
+    caption += "\nnmse: mean squared compression error, relative to the squared norm"
     headers += ["Uplink\nnmse", "Encoding,\ndecoding\n(s)", "Wall\ntime\n(s)"]
     table = ResultTable(headers, f"{caption}.", title="Training")
     for summary in summaries:
@@ -259,7 +282,7 @@ def _balanced_table(summaries: Sequence[Summary]) -> ResultTable | None:
         return None
     table = ResultTable(
         [METRIC_NAMES[BALANCED], "Constant prediction"],
-        "Balanced accuracy: mean of the classes' recalls, in the same evaluations.",
+        f"{_describe_results(summaries, BALANCED)} It averages the classes' recalls.",
         title="Imbalanced test classes",
     )
     for summary in summaries:
@@ -279,7 +302,7 @@ def _limited_table(summaries: Sequence[Summary]) -> ResultTable | None:
         return None
     table = ResultTable(
         [METRIC_NAMES[LIMITED]],
-        "Limited classes: those that only the limited clients hold.",
+        f"{_describe_results(rows, LIMITED)} Only limited clients hold them.",
         title="Byte limits",
     )
     for summary in rows:
@@ -303,6 +326,8 @@ def _paired_table(summaries: Sequence[Summary]) -> ResultTable | None:
     caption = "Mean ± standard error, paired by seed."
     if max(counts) == 1:
         caption = "One seed gives no standard error; add --seeds 3."
+    if average := describe_average(summaries, metrics[0]):
+        caption += f"\nEach run counts with the {average}."
     if not all(counts):
         caption += "\n-: no baseline has these settings, seeds and rounds."
     unit, digits = ("", 4) if metrics == ["loss"] else ("\n(points)", 2)
@@ -322,20 +347,26 @@ def _format_difference(difference: Difference | None, digits: int) -> str:
     return mean if error is None else f"{mean} ± {error:.{digits}f}"
 
 
-def _count_averaged(summaries: Sequence[Summary]) -> str:
-    """Say how many evaluations the accuracies average; short runs have fewer."""
-    counts = [summary.num_averaged for summary in summaries]
-    least, most = min(counts), max(counts)
-    return str(most) if least == most else f"{least} to {most}"
+def _describe_results(summaries: Sequence[Summary], metric: str) -> str:
+    """Say what the cells of a metric hold."""
+    text = describe_average(summaries, metric) or "the last evaluation"
+    if any(len(summary.runs) > 1 for summary in summaries):
+        text += ", ± standard deviation over seeds"
+    return f"{METRIC_NAMES[metric]}: {text}."
 
 
-def _describe_average(summaries: Sequence[Summary]) -> str:
-    count = _count_averaged(summaries)
-    return (
-        "the last evaluation"
-        if count == "1"
-        else f"mean of the last {count} evaluations"
+def _reference_table(summaries: Sequence[Summary]) -> ResultTable | None:
+    """Tabulate what the ratios refer to, if the model has frozen parameters."""
+    if not any(measure_frozen_share(row.config) for row in summaries):
+        return None
+    table = ResultTable(
+        ["Uplink\n(MB)", "Downlink, with\nevaluation (MB)"],
+        title="Reference of the ratios: an ordinary app without compression",
     )
+    for row in summaries:
+        sizes = row.reference_up, row.reference_down
+        table.add_row(_label(row), *map(format_megabytes, sizes))
+    return table
 
 
 def _communication_table(summaries: Sequence[Summary]) -> ResultTable:
@@ -360,15 +391,23 @@ def _communication_table(summaries: Sequence[Summary]) -> ResultTable:
         table.add_row(
             _label(summary),
             *map(format_megabytes, sizes),
-            *(f"{ratio:.1f}x" if ratio else "-" for ratio in ratios),
+            *map(_format_ratio, ratios),
         )
     return table
+
+
+def _format_ratio(ratio: float) -> str:
+    return f"{ratio:.{1 if ratio >= 0.1 else 3}f}x" if ratio else "-"
 
 
 def _label(summary: Summary) -> str:
     """Return the setting's name, with the downlink spec if it is a custom one."""
     downlink = summary.settings.get("downlink", AUTO)
-    is_implied = downlink in _UNNAMED or downlink in summary.label
+    is_implied = (
+        downlink in _UNNAMED
+        or "downlink" in summary.facets.sweep
+        or downlink == summary.facets.method
+    )
     return summary.name if is_implied else f"{summary.name}\ndownlink {downlink}"
 
 
@@ -425,6 +464,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         "method of --uplink-bytes, such as topk(fraction=?), is compared at each size",
     )
     parser.add_argument(
+        "--metric",
+        default="",
+        metavar="NAME",
+        help="the metric of the differences, the figures and --format: "
+        f"{', '.join(METRIC_NAMES)} (default: chosen by the task)",
+    )
+    parser.add_argument(
         "--format",
         type=command.one_of(tuple(FORMATS)),
         choices=tuple(FORMATS),
@@ -443,7 +489,7 @@ def main(argv: Sequence[str] | None = None) -> int:
                 raise SimulationError(
                     "--format prints one table; omit --arrays and --picture."
                 )
-            print_table(found.root, found.format, found.baseline)
+            print_table(found.root, found.format, found.baseline, found.metric)
             return
         write_report(
             found.root,
@@ -452,6 +498,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             arrays=found.arrays,
             picture=found.picture,
             baseline=found.baseline,
+            metric=found.metric,
         )
 
     return run_command(report)

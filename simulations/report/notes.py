@@ -16,6 +16,7 @@ from ..storage.results import (
     changed_settings,
     stored_settings,
 )
+from .frozen import FIRST_COPIES
 from .summary import Summary
 from .unlike_runs import describe_unlike_runs, format_groups
 
@@ -35,6 +36,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
         yield from _lost_states(summary)
         yield from _describe_references(summary)
     yield from _compare_with_largest_class(summaries)
+    yield from _advise_initial_model(summaries)
     yield from _differences(
         "number of rounds", {s.name: str(s.num_rounds) for s in summaries}
     )
@@ -47,7 +49,7 @@ def notes(summaries: Sequence[Summary]) -> Iterator[str]:
         known = {
             name: str(value) for name, value in values.items() if value is not None
         }
-        if not all(f"{key}=" in name for name in known):  # otherwise the labels show it
+        if not all(key in s.facets.sweep for s in summaries if s.name in known):
             yield from _differences(key, known)
     for summary in summaries:
         yield from _changes(summary)
@@ -85,6 +87,20 @@ def _compare_with_largest_class(summaries: Sequence[Summary]) -> Iterator[str]:
         yield f"They may have had too few rounds: {', '.join(rounds)}."
     if rates:
         yield f"Their learning rates may not suit the task: {', '.join(rates)}."
+
+
+def _advise_initial_model(summaries: Sequence[Summary]) -> Iterator[str]:
+    """Name the option that saves a frozen base, if that is most of a downlink."""
+    if any(
+        row.has_compressed_downlink
+        and row.settings.get("initial-model") != "seed"
+        and row.total(FIRST_COPIES) > row.bytes_down_all / 2
+        for row in summaries
+    ):
+        yield (
+            "Most of the compressed downlink is each client's first copy of the frozen "
+            "parameters. With --initial-model seed, the clients build them instead."
+        )
 
 
 def _list_rates(settings: Mapping[str, Any]) -> Iterator[str]:

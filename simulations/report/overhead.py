@@ -31,11 +31,11 @@ def estimate_network_ratio(summary: Summary) -> float:
     num_served = max(entry.get(NUM_SERVED, 0) for entry in summary.runs[0])
     empty = estimate_plain_overhead({}, 1, "down")
     plain = num_served * float(estimate_plain_overhead(frozen, 1, "down") - empty)
-    for direction in DIRECTIONS:
+    references = summary.reference_up, summary.reference_down
+    for direction, dense in zip(DIRECTIONS, references, strict=True):
         # Each message has a record of config values or metrics, and a model adds one.
         per_message = estimate_plain_overhead({}, 1, direction)
         per_model = estimate_plain_overhead(sizes, 2, direction) - per_message
-        dense = summary.total(f"bytes_{direction}_dense")
         is_counted = frozen and direction == "down"
         num_models = num_requests if is_counted else dense / trained_bytes
         plain += dense + num_requests * per_message + num_models * per_model

@@ -6,19 +6,24 @@ from fl_lowrank.compare.paper.rows import Metric, PaperRow, PaperRows, Result
 
 from .baseline import COMPRESSION_SETTINGS
 from .differences import find_baseline, name_baseline, subtract_baseline
-from .summary import METRIC_NAMES, Summary, choose_metrics
-from .sweep import list_swept_values, split_facets
+from .summary import (
+    METRIC_NAMES,
+    Summary,
+    choose_metrics,
+    describe_average,
+    list_swept_keys,
+)
 
 
 def list_paper_rows(summaries: Sequence[Summary]) -> PaperRows:
     """Return the rows; the first swept setting of the task gives the columns."""
-    metrics = list(map(_describe_metric, choose_metrics(summaries)))
+    metrics = [describe_metric(summaries, key) for key in choose_metrics(summaries)]
     rows = []
     for summary in summaries:
-        baseline, facets = find_baseline(summary, summaries), split_facets(summary)
+        baseline, facets = find_baseline(summary, summaries), summary.shown
         row = PaperRow(
             summary.name,
-            method=facets.method,
+            method=facets.whole_method,
             heading=facets.heading,
             num_seeds=len(summary.runs),
             baseline=baseline.name if baseline else None,
@@ -32,7 +37,7 @@ def list_paper_rows(summaries: Sequence[Summary]) -> PaperRows:
         )
         rows.append(row)
     # A preset is a method, since it names the rows of the default uplink.
-    swept = (key for key in list_swept_values(summaries) if key != "preset")
+    swept = (key for key in list_swept_keys(summaries) if key != "preset")
     column = min(swept, key=COMPRESSION_SETTINGS.__contains__, default="")
     has_baseline = any(row.baseline for row in rows)
     return PaperRows(
@@ -40,10 +45,12 @@ def list_paper_rows(summaries: Sequence[Summary]) -> PaperRows:
     )
 
 
-def _describe_metric(key: str) -> Metric:
+def describe_metric(summaries: Sequence[Summary], key: str) -> Metric:
+    """Return how tables and figures show the results of a metric."""
     if key == "loss":
         return Metric(key, METRIC_NAMES[key], "nats")
-    return Metric(key, METRIC_NAMES[key], "%", factor=100, digits=2)
+    average = describe_average(summaries, key)
+    return Metric(key, METRIC_NAMES[key], "%", factor=100, digits=2, average=average)
 
 
 def _read_result(summary: Summary, summaries: Sequence[Summary], key: str) -> Result:

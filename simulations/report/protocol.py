@@ -1,21 +1,21 @@
 """The protocol of an experiment, in sentences that a paper can quote."""
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from fl_lowrank import feedback
-from fl_lowrank.compare.wording import describe_seeds, format_count
+from fl_lowrank.compare.wording import capitalize, describe_seeds, format_count
 from fl_lowrank.defaults import AUTO
 from fl_lowrank.errors import CompressionError
 from fl_lowrank.types import Exact
 
 from ..config import LIMIT_KEYS, NO_LIMIT, default_run_config
 from ..server.strategy import STRATEGIES
-from ..storage.results import predates_step_ahead
+from ..storage.results import PLACE_SETTINGS, predates_step_ahead
+from .baseline import COMPRESSION_SETTINGS
 from .frozen import FROZEN_NOTE, measure_frozen_share
-from .statements import merge_statements
-from .summary import IDENTITY, Summary
-from .sweep import list_swept_values
+from .summary import IDENTITY, Summary, list_swept_keys
 from .task_line import describe_partition, remove_folders
 
 type RunConfig = Mapping[str, Any]
@@ -25,6 +25,10 @@ _BYTES = (
     "indices, scales and headers of the codec. They exclude the clients' evaluation, "
     "metrics, and the overhead of Flower and the network."
 )
+_TABLE = (
+    "The settings of this table vary, and the sentences above have the values of its "
+    "first line."
+)
 
 
 def describe_protocol(summaries: Sequence[Summary]) -> str:
@@ -32,20 +36,17 @@ def describe_protocol(summaries: Sequence[Summary]) -> str:
     rows = [summary for summary in summaries if summary.settings]
     if not rows:
         return ""
-    topics = (
-        *(_describe_data, _describe_rounds, _describe_training, _describe_feedback),
-        *(_describe_downlink, _describe_limits, _describe_frozen, _describe_result),
-    )
-    sentences, unnamed = [], list_swept_values(rows)
-    for topic in topics:
-        texts = (topic(row, default_run_config() | dict(row.settings)) for row in rows)
-        statements = [(x, text) for x, text in zip(rows, texts, strict=True) if text]
-        own, keys = merge_statements(statements, is_exception=topic is _describe_limits)
-        sentences += own
-        unnamed = {key: values for key, values in unnamed.items() if key not in keys}
-    for key, values in unnamed.items():
-        listed = " or ".join(map(remove_folders, values))
-        sentences.append(f"The setting {key} is {listed}.")
+    configs = [default_run_config() | dict(row.settings) for row in rows]
+
+    def describe_first_row(*topics: Callable[[Summary, RunConfig], str]) -> list[str]:
+        texts = (topic(rows[0], configs[0]) for topic in topics)
+        return [f"{capitalize(text)}." for text in texts if text]
+
+    sentences = describe_first_row(_describe_data, _describe_rounds, _describe_training)
+    for topic in _describe_feedback, _describe_downlink, _describe_limits:
+        texts = list(map(topic, rows, configs, strict=True))
+        sentences += _name_exceptions(rows, texts, is_rare=topic is _describe_limits)
+    sentences += describe_first_row(_describe_frozen, _describe_result)
     sentences.append(_BYTES)
     if any(measure_frozen_share(row.config) for row in rows):
         sentences.append(FROZEN_NOTE)
@@ -55,7 +56,59 @@ def describe_protocol(summaries: Sequence[Summary]) -> str:
             "message has that size, without regard to accuracy. Its value is the same "
             "in all rounds and seeds. The downlink's bytes were not made equal."
         )
+    if table := _tabulate_differences(rows, configs):
+        sentences.append(f"{_TABLE}\n\n{table}")
     return " ".join(sentences)
+
+
+def _name_exceptions(
+    rows: Sequence[Summary], texts: Sequence[str], *, is_rare: bool
+) -> Iterator[str]:
+    """Yield the text of most rows, and each other text with the rows that it is for.
+
+    With `is_rare`, no text holds for the remaining rows, so each names its own.
+    """
+    pairs = list(zip(rows, texts, strict=True))
+    for place, (text, _) in enumerate(Counter(filter(None, texts)).most_common()):
+        if place == 0 and not is_rare:
+            yield f"{capitalize(text)}."
+            continue
+        others = {row.shown.heading for row, own in pairs if own != text}
+        names = (
+            row.name if row.shown.heading in others else row.shown.heading
+            for row, own in pairs
+            if own == text
+        )
+        yield f"For {' and '.join(dict.fromkeys(names))}, {text}."
+
+
+def _tabulate_differences(rows: Sequence[Summary], configs: Sequence[RunConfig]) -> str:
+    """Tabulate the swept settings, and others in which the rows' training differs."""
+    swept = list_swept_keys(rows)
+    unlisted = (COMPRESSION_SETTINGS | PLACE_SETTINGS | {"seed"}) - set(swept)
+    lines = [
+        {key: _format_value(x) for key, x in config.items() if key not in unlisted}
+        | {"num-rounds": str(row.num_rounds), "num-clients": str(row.num_clients)}
+        | {"seeds": ", ".join(map(str, sorted(row.seeds)))}
+        for row, config in zip(rows, configs, strict=True)
+    ]
+    keys = [key for key in lines[0] if len({x.get(key) for x in lines}) > 1]
+    if not keys:
+        return ""
+    table = [keys, *([line.get(key, "") for key in keys] for line in lines)]
+    if not set(keys) <= set(swept):  # otherwise all methods have run with each line
+        names = "row", *(row.name for row in rows)
+        table = [[name, *cells] for name, cells in zip(names, table, strict=True)]
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+    texts = (
+        "   ".join(map(str.ljust, cells, widths, strict=True)).rstrip()
+        for cells in table
+    )
+    return "\n".join(dict.fromkeys(texts))
+
+
+def _format_value(value: object) -> str:
+    return f"{value:g}" if isinstance(value, float) else remove_folders(str(value))
 
 
 def _describe_data(row: Summary, config: RunConfig) -> str:
@@ -152,7 +205,8 @@ def _fill_ahead(method: feedback.Feedback, row: Summary) -> feedback.Feedback:
 def _describe_downlink(row: Summary, config: RunConfig) -> str:
     spec = config["downlink"]
     # With auto, a lossless uplink or a tiny model leaves the downlink uncompressed.
-    is_plain = config["uplink"] == IDENTITY or 0 < row.downlink_ratio <= 1
+    is_whole = row.reference_down and not row.has_compressed_downlink
+    is_plain = config["uplink"] == IDENTITY or is_whole
     if config["uplink"] == "none" or spec == IDENTITY or (spec == AUTO and is_plain):
         return "the downlink is not compressed"
     if spec in (AUTO, "true"):

@@ -3,17 +3,18 @@
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fl_lowrank.compare.paper.table import Row
+from fl_lowrank.parsing.names import find
 
 from ..errors import SimulationError
 from .baseline import baseline_of
 from .differences import choose_baseline
 from .own_names import rename_rows
 from .spreadsheet import list_graph_rows, list_rows
-from .summary import Summary, read_summaries
+from .summary import METRIC_NAMES, Summary, read_summaries
 
 #: The default of the target accuracy.
 LEVEL = 0.9
@@ -49,8 +50,8 @@ class Rows:
         return bool(self.own[0].graph)
 
 
-def read_rows(root: Path, baseline: str | None = None) -> Rows:
-    """Read a folder of one kind of runs; `baseline` names a row for the differences."""
+def read_rows(root: Path, baseline: str | None = None, metric: str = "") -> Rows:
+    """Read a folder of one kind of runs, with ``--baseline`` and ``--metric``."""
     summaries = read_summaries(root)
     if not summaries:
         raise SimulationError(
@@ -69,7 +70,21 @@ def read_rows(root: Path, baseline: str | None = None) -> Rows:
         if has_graph:
             raise build_graph_error(root, "--baseline", "summary.csv")
         rows = choose_baseline(rows, baseline)
+    if metric:
+        if has_graph:
+            raise build_graph_error(root, "--metric", "summary.csv")
+        rows = _choose_metric(rows, metric)
     return Rows(rows[: len(summaries)], rows[-1] if stored else None, warning)
+
+
+def _choose_metric(rows: Sequence[Summary], metric: str) -> list[Summary]:
+    known = [key for key in METRIC_NAMES if all(row.has_metric(key) for row in rows)]
+    if (found := find(metric, known)) is None:
+        raise SimulationError(
+            f"--metric: expected a metric that all rows have, found {metric!r}; choose "
+            f"from {', '.join(known)}."
+        )
+    return [replace(row, chosen_metric=found) for row in rows]
 
 
 def build_graph_error(root: Path, flag: str, instead: str) -> SimulationError:

@@ -9,8 +9,7 @@ from fl_lowrank.compare.paper.table import Row, write_rows
 from .differences import find_baseline, subtract_baseline
 from .graph_report import MEASURED
 from .overhead import estimate_network_ratio
-from .summary import BALANCED, Summary
-from .sweep import list_swept_values
+from .summary import BALANCED, Summary, list_swept_keys
 
 _SETTINGS = ("uplink", "downlink", "preset", "feedback", "dataset", "model")
 _GRAPH_SETTINGS = ("method", "compressor", "topology", "dataset", "model")
@@ -18,7 +17,7 @@ _GRAPH_SETTINGS = ("method", "compressor", "topology", "dataset", "model")
 
 def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
     """Return the rows of training with a server; `target` is the target accuracy."""
-    swept = list_swept_values(summaries)
+    swept = list_swept_keys(summaries)
     return [
         _describe_setting(summary, _SETTINGS)
         | {"num_rounds": summary.num_rounds}
@@ -27,6 +26,7 @@ def list_rows(summaries: Sequence[Summary], target: float) -> list[Row]:
         | {"final_accuracy": float(summary.accuracy[-1])}
         | {"total_ratio_with_overhead": estimate_network_ratio(summary) or None}
         | _describe_size(summary)
+        | _describe_reference(summary)
         | {name_column(key): summary.settings.get(key) for key in swept}
         for summary in summaries
     ]
@@ -69,6 +69,13 @@ def _describe_size(summary: Summary) -> Row:
         "message_bytes": summary.message_bytes or None,
         "target_bytes": summary.fit.target if summary.fit else None,
         "method": summary.fit.method if summary.fit else None,
+    }
+
+
+def _describe_reference(summary: Summary) -> Row:
+    return {
+        "uplink_reference_bytes": summary.reference_up or None,
+        "downlink_reference_bytes": summary.reference_down or None,
     }
 
 

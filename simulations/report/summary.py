@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fl_lowrank.compare.equal_bytes.fitting import RowFit
+from fl_lowrank.compare.paper.facets import Facets
 from fl_lowrank.defaults import AUTO
 
 from ..config import LIMIT_KEYS, NO_LIMIT
@@ -19,13 +20,13 @@ from ..storage.results import (
     Round,
     RunFolder,
     find_run_files,
-    read_names,
     uplink_label,
 )
-from .frozen import discount_frozen
+from ..storage.rows import ALONE, read_facets
+from .frozen import add_references
 
-_ALONE = "."  # the folder holds a single run, which is named after its uplink
-#: The reported accuracy is the mean of up to this many final evaluations.
+#: The reported accuracy is the mean of up to this many final evaluations, from the
+#: second half of a run.
 NUM_LAST = 5
 IDENTITY = "identity()"
 FLOAT32_BYTES = 4
@@ -72,9 +73,12 @@ class Summary:
         The row's label, if `name` is the user's own from labels.json; otherwise empty.
     fit : RowFit, optional
         What ``--uplink-bytes`` has fitted the row's uplink to.
-    method_name, family_name : str
-        The user's own names for the row's method, and for its line in ``tradeoff``;
-        empty for none.
+    stored_facets : Facets, optional
+        The row's method, size and swept values, if its folder has them.
+    own_names : Mapping
+        The content of labels.json.
+    chosen_metric : str
+        The value of ``--metric``; empty for none.
     chosen_as : str
         The value of ``--baseline``, if that names this row; otherwise empty.
     """
@@ -91,8 +95,9 @@ class Summary:
     file_versions: Sequence[Mapping[str, Mapping[float, str]]] = ()
     renamed_from: str = ""
     fit: RowFit | None = None
-    method_name: str = ""
-    family_name: str = ""
+    stored_facets: Facets | None = None
+    own_names: Mapping[str, str] = field(default_factory=dict)
+    chosen_metric: str = ""
     chosen_as: str = ""
 
     @property
@@ -101,15 +106,25 @@ class Summary:
         return self.renamed_from or self.name
 
     @property
+    def facets(self) -> Facets:
+        """The row's method, size and swept values, as the command has named them."""
+        return self.stored_facets or Facets(self.label)
+
+    @property
+    def shown(self) -> Facets:
+        """The same with the user's own names."""
+        return self.facets.rename(self.own_names)
+
+    @property
+    def method_name(self) -> str:
+        """The user's own name for the row's method; empty for none."""
+        names = map(self.own_names.get, self.facets.list_keys()[1:])
+        return next(filter(None, names), "")
+
+    @property
     def settings(self) -> Mapping[str, Any]:
         """The run config of the first run; empty if there is none."""
         return self.config.get("run_config", {})
-
-    @property
-    def uplink_label(self) -> str:
-        """The preset or the spec string of the uplink; empty if it is unknown."""
-        preset = self.settings.get("preset", "default")
-        return uplink_label(self.settings.get("uplink", ""), preset)
 
     @property
     def is_limited(self) -> bool:
@@ -182,8 +197,9 @@ class Summary:
 
     @property
     def num_averaged(self) -> int:
-        """Number of evaluations in `last_accuracy`; round 0 is never among them."""
-        return min(len(self.evaluated_rounds) - 1, NUM_LAST)
+        """Number of evaluations in `last_accuracy`."""
+        rounds = self.evaluated_rounds
+        return min(max(int((rounds > rounds[-1] / 2).sum()), 1), NUM_LAST)
 
     @property
     def averaged_rounds(self) -> list[int]:
@@ -227,30 +243,41 @@ class Summary:
         return self.total("bytes_down_evaluate") + self.total("bytes_up_evaluate")
 
     @property
-    def bytes_up_dense(self) -> float:
-        """Bytes that the same updates take in float32."""
-        return self.total("bytes_up_dense")
+    def reference_up(self) -> float:
+        """Bytes that an ordinary app without compression sends for the same updates."""
+        return self.total("bytes_up_reference") or self.total("bytes_up_dense")
+
+    @property
+    def reference_down(self) -> float:
+        """The same for all requests; 0 for older result files, which lack that size."""
+        return self.total("bytes_down_reference") or self.total("bytes_down_dense")
+
+    @property
+    def bytes_down_all(self) -> float:
+        """Downlink bytes of the training and evaluation requests in one run."""
+        return self.bytes_down + self.total("bytes_down_evaluate")
+
+    @property
+    def has_compressed_downlink(self) -> bool:
+        """Whether the requests were smaller than the models that they stand for."""
+        return self.bytes_down_all < self.total("bytes_down_dense")
 
     @property
     def uplink_ratio(self) -> float:
-        """Uplink compression ratio: uncompressed size of the updates / bytes sent."""
-        return self.bytes_up_dense / max(self.bytes_up, 1.0)
+        """Uplink compression ratio: `reference_up` / bytes sent."""
+        return self.reference_up / max(self.bytes_up, 1.0)
 
     @property
     def downlink_ratio(self) -> float:
-        """Downlink compression ratio, including evaluation requests.
-
-        It is 0 for older result files, which lack the uncompressed size.
-        """
-        sent = self.total("bytes_down") + self.total("bytes_down_evaluate")
-        return self.total("bytes_down_dense") / max(sent, 1.0)
+        """Downlink compression ratio, including evaluation requests; 0 if unknown."""
+        return self.reference_down / max(self.bytes_down_all, 1.0)
 
     @property
     def total_ratio(self) -> float:
         """Compression ratio of all messages, uplink plus downlink; 0 if unknown."""
-        dense = self.total("bytes_down_dense")
-        dense += self.total("bytes_up_dense") if dense else 0.0
-        return dense / max(self.bytes_up + self.bytes_down + self.bytes_evaluate, 1.0)
+        reference = self.reference_down and self.reference_down + self.reference_up
+        sent = self.bytes_up + self.bytes_down + self.bytes_evaluate
+        return reference / max(sent, 1.0)
 
     @property
     def nmse(self) -> float | None:
@@ -343,11 +370,28 @@ class Summary:
 
 def choose_metrics(summaries: Sequence[Summary]) -> list[str]:
     """Return the metrics that a report shows, with the most informative one last."""
+    if chosen := summaries[0].chosen_metric:
+        return [chosen]
     if all(summary.is_text for summary in summaries):
         return ["loss"]
     if any(s.is_imbalanced and s.has_metric(BALANCED) for s in summaries):
         return ["accuracy", BALANCED]
     return ["accuracy"]
+
+
+def list_swept_keys(summaries: Sequence[Summary]) -> list[str]:
+    """Return the settings that a repeated flag has varied, besides the uplink."""
+    return list(dict.fromkeys(key for row in summaries for key in row.facets.sweep))
+
+
+def describe_average(summaries: Sequence[Summary], metric: str) -> str:
+    """Say which evaluations the results of a metric average; "" for only the last."""
+    counts = [summary.num_averaged for summary in summaries]
+    least, most = min(counts), max(counts)
+    if metric == "loss" or most == 1:
+        return ""
+    count = most if least == most else f"{least} to {most}"
+    return f"mean of the last {count} evaluations"
 
 
 def read_summaries(root: Path) -> Sequence[Summary]:
@@ -356,8 +400,8 @@ def read_summaries(root: Path) -> Sequence[Summary]:
     Settings follow the order of settings.json, and unlisted ones come last, sorted by
     name. Decentralised runs are ordered by start time.
     """
-    names = read_names(root)
-    order = list(names)
+    rows = read_facets(root)
+    order = list(rows)
     groups: dict[str, list[RunFolder]] = {}
     ranks: dict[str, tuple[int, int]] = {}
     for path in find_run_files(root, "rounds.jsonl"):
@@ -375,22 +419,22 @@ def read_summaries(root: Path) -> Sequence[Summary]:
         ranks.setdefault(name, (place, begun))
     fits = read_fits(root)
     return [
-        _add_fit(read_summary(names.get(name, name), groups[name]), fits.get(name))
+        _name_row(read_summary(name, groups[name]), rows.get(name), fits.get(name))
         for name in sorted(groups, key=lambda name: (ranks[name], name))
     ]
 
 
-def _add_fit(summary: Summary, fit: RowFit | None) -> Summary:
-    """Name a fitted row by its spec string, which repeats its runs."""
-    if fit is None:
-        return summary
-    name = summary.name.replace(f"{fit.method} for ", f"{fit.spec} for ", 1)
-    return replace(summary, name=name, fit=fit)
+def _name_row(summary: Summary, facets: Facets | None, fit: RowFit | None) -> Summary:
+    """Name a row by its facets; a fitted row by the spec string that repeats it."""
+    facets = facets or summary.facets
+    if fit is not None:
+        facets = replace(facets, spec=fit.spec)
+    return replace(summary, name=facets.label, stored_facets=facets, fit=fit)
 
 
 def _read_rounds(folder: RunFolder) -> tuple[Round, ...]:
     config = folder.read("config.json") or {}
-    return tuple(discount_frozen(folder.read_rounds(), config))
+    return tuple(add_references(folder.read_rounds(), config))
 
 
 def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
@@ -398,7 +442,7 @@ def read_summary(name: str, folders: Sequence[RunFolder]) -> Summary:
     first = folders[0]
     config = first.read("config.json") or {}
     partition = first.read("partition.json") or {}
-    if name == _ALONE:
+    if name == ALONE:
         parts = [*config.get("earlier", ()), config]
         labels = (
             uplink_label(run["uplink"], run.get("preset", "default"))

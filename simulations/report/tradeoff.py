@@ -12,14 +12,14 @@ from fl_lowrank.compare.paper.drawing import (
     save_figure,
     scale_axes,
 )
+from fl_lowrank.compare.paper.facets import describe_sweep
 from fl_lowrank.compare.paper.figure_text import make_literal, write_legend, write_task
 
-from ..experiments.labels import split_label
 from ..experiments.tradeoff import BASELINE, PRESETS
 from ..storage.results import folder_name
 from .colors import choose_colors, is_tradeoff, place_row
 from .differences import find_baseline, subtract_baseline
-from .summary import METRIC_NAMES, Summary, choose_metrics
+from .summary import METRIC_NAMES, Summary, choose_metrics, describe_average
 from .task_line import describe_rows
 
 if TYPE_CHECKING:
@@ -68,8 +68,8 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
     by_row, colors = choose_colors(summaries), {}
     for summary in summaries:
         if place := place_row(summary):
-            groups.setdefault(split_label(summary.label)[1], []).append(summary)
-            colors[summary.family_name or place[0]] = by_row[summary.name]
+            groups.setdefault(describe_sweep(summary.facets.sweep), []).append(summary)
+            colors[summary.own_names.get(place[0], place[0])] = by_row[summary.name]
     written: list[Path] = []
     for number, (variant, rows) in enumerate(groups.items(), 1):
         metric = choose_metrics(rows)[-1]
@@ -83,6 +83,8 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
         name = baseline.name if baseline.renamed_from else BASELINE
         plain = Baseline(baseline.bytes_up / 1e6, value, metric, name)
         task = f"{describe_rows(rows)}\n{variant}".strip()
+        if average := describe_average(rows, metric):
+            task += f"\n{METRIC_NAMES[metric]}: {average}"
         draw_tradeoff(paths, lines, plain, task, colors=colors)
         written += paths
     return written
@@ -98,7 +100,7 @@ def _collect_lines(
             family, label = place
             label = row.name if row.renamed_from else label
             point = Point(label, row.bytes_up / 1e6, found.mean, found.standard_error)
-            lines.setdefault(row.family_name or family, []).append(point)
+            lines.setdefault(row.own_names.get(family, family), []).append(point)
     return lines
 
 
@@ -114,7 +116,7 @@ def draw_tradeoff(
     figure, (axes,) = new_figure(1, 1, (8.4, 4.8))
     # As a point, the baseline would squeeze all others into half of the figure.
     label = baseline.describe()
-    legend = [axes.axhline(0, color=BASELINE_COLOR, linewidth=1, label=label)]
+    legend = [axes.axhline(0, color=BASELINE_COLOR, label=label)]
     styles = choose_styles(list(lines), colors or {PRESETS: DEFAULT_COLOR})
     for family, points in lines.items():
         legend.append(_draw_line(axes, family, points, styles[family]))

@@ -1,6 +1,5 @@
 """Footnotes on runs that a report combines, although they were trained differently."""
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from .summary import Summary
@@ -22,7 +21,7 @@ def describe_unlike_runs(summaries: Sequence[Summary]) -> Iterator[str]:
             )
     for key in _GRAPH_TRAINING if any(s.graph for s in summaries) else _RATES:
         values = {s.name: str(s.settings[key]) for s in summaries if key in s.settings}
-        is_labelled = all(re.search(f"(^|, ){key}=", name) for name in values)
+        is_labelled = all(key in s.facets.sweep for s in summaries if s.name in values)
         if not is_labelled and (groups := format_groups(values)):
             yield f"The rows differ in --{key}: {groups}."
     yield from _describe_file_versions(summaries)

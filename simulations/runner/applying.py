@@ -11,9 +11,8 @@ from ..storage.locks import claim_runs, lock_planning
 from ..storage.results import (
     REPLACED_FOLDER,
     RunFolder,
-    read_names,
-    write_names,
 )
+from ..storage.rows import read_facets, write_facets
 from .planning import Action, PlannedRun
 
 
@@ -72,8 +71,8 @@ def create_archive(root: Path) -> Path:
     """Return a new result folder in replaced/, with the labels of the rows."""
     paths = (root / REPLACED_FOLDER / str(n) for n in itertools.count(1))
     archive = next(path for path in paths if not path.exists())
-    if names := read_names(root):
-        write_names(archive, names)
+    if rows := read_facets(root):
+        write_facets(archive, rows)
     return archive
 
 

@@ -20,6 +20,7 @@ from ..storage.locks import check_unclaimed, lock_planning
 from ..storage.results import RunFolder, compute_message_bytes
 from .applying import create_archive
 from .arguments import Arguments
+from .feedback import drop_feedback
 from .pilot import plan_pilot, run_pilot
 
 
@@ -103,6 +104,7 @@ class Fitter:
             lambda: self._run_pilot(run)[1] * run.settings.num_rounds,
             self._announce,
             run.settings.feedback,
+            run.keeps_feedback,
         )
 
     def _run_pilot(self, run: Run) -> tuple[Pilot, float]:
@@ -142,7 +144,8 @@ def _apply_fits(runs: Sequence[Run], fits: Mapping[str, RowFit]) -> Iterator[Run
         if run.sized_uplink is None:
             yield run
         elif (fit := fits.get(run.row_folder)) and fit.spec:
-            yield replace(run, settings=replace(run.settings, uplink=fit.spec))
+            fitted = replace(run, settings=replace(run.settings, uplink=fit.spec))
+            yield drop_feedback(fitted) if fit.feedback else fitted
 
 
 def _measure_default(run: Run, arguments: Arguments) -> float | None:

@@ -16,6 +16,7 @@ from ..storage.results import (
     RunFolder,
     is_decentralised,
 )
+from ..storage.rows import ALONE, write_facets
 from .arguments import Arguments
 from .planning import Action, PlannedRun, check_contents, plan_runs
 from .resuming import (
@@ -84,6 +85,8 @@ def arrange_folder(plan: FolderPlan, arguments: Arguments) -> None:
         RunFolder(arguments.root).move_to(plan.single_run_target)
     if not _is_alone(arguments):
         arguments.labels.write(arguments.all_runs)
+    elif (facets := arguments.all_runs[0].facets).feedback:
+        write_facets(arguments.root, {ALONE: facets})
 
 
 def label_run(run: Run, arguments: Arguments) -> None:

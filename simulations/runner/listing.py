@@ -5,10 +5,12 @@ from contextlib import chdir
 from dataclasses import dataclass, replace
 from typing import Any
 
+from fl_lowrank.compare.paper.facets import Facets
+
 from ..errors import SimulationError, choose
 from ..experiments import Experiment, Run
 from ..experiments.experiment import ADAM_CHOICES
-from ..experiments.labels import RowLabels, split_label
+from ..experiments.labels import RowLabels
 from ..storage.results import read_configs
 from .earlier_defaults import apply_earlier_defaults
 from .parsing import Command
@@ -66,7 +68,7 @@ def list_runs(
     experiment, available = _expand_request(request, given, command, num_owners)
     row_labels = RowLabels(available, command.root)
     labels = row_labels.read()
-    only = _match_rows(command.found.only, labels)
+    only = _match_rows(command.found.only, available, labels)
     if request.only or not request.num_runs:  # otherwise all rows were requested
         request = replace(request, only=join_lists(request.only, only))
     all_runs = [run for run in available if _is_among(run, request.only)]
@@ -81,8 +83,8 @@ def list_runs(
         )
     unchecked = _CHECKED_IF_GIVEN.difference(given) if request.num_runs else frozenset()
     return Listing(
-        runs=[replace(run, setting=labels[run.setting]) for run in runs],
-        all_runs=[replace(run, setting=labels[run.setting]) for run in all_runs],
+        runs=[replace(run, facets=labels[run.setting]) for run in runs],
+        all_runs=[replace(run, facets=labels[run.setting]) for run in all_runs],
         available_runs=available,
         request=replace(request, num_runs=len(all_runs)),
         labels=row_labels,
@@ -112,16 +114,19 @@ def _expand_request(
     return experiment, runs
 
 
-def _match_rows(names: Sequence[str], labels: Mapping[str, str]) -> list[str]:
+def _match_rows(
+    names: Sequence[str], runs: Sequence[Run], labels: Mapping[str, Facets]
+) -> list[str]:
     """Return the rows that --only names, by their labels or the first part of those."""
     rows: dict[str, str] = {}
-    for row, label in labels.items():
-        rows |= {label: row, split_label(label)[0]: split_label(row)[0]}
+    for run in runs:
+        shown = labels[run.setting]
+        rows |= {shown.label: run.setting, shown.parts[0]: run.facets.parts[0]}
     return [x if x in labels else choose(rows, x, "--only row") for x in names]
 
 
 def _is_among(run: Run, rows: Sequence[str]) -> bool:
-    return not rows or run.setting in rows or split_label(run.setting)[0] in rows
+    return not rows or run.setting in rows or run.facets.parts[0] in rows
 
 
 def _has_values(

@@ -13,6 +13,7 @@ from fl_lowrank.compare.equal_bytes.pilot import (
     read_pilot,
     record_updates,
 )
+from fl_lowrank.compare.paper.facets import Facets
 
 from ..config import NO_LIMIT, Settings
 from ..experiments import Run
@@ -41,7 +42,7 @@ def plan_pilot(run: Run) -> Run:
         checkpoint="",
         evict="",
     )
-    return Run("pilot", "pilot", run.num_clients, settings)
+    return Run("pilot", Facets("pilot"), run.num_clients, settings)
 
 
 def run_pilot(run: Run, storage: Path) -> tuple[Pilot, float]:

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
+from fl_lowrank.compare.paper.own_names import LABELS_FILE
+
 from ..errors import SimulationError
 from ..storage.client_state import STATE_FOLDER
 from ..storage.fits import FITS_FILE
 from ..storage.locks import LOCK_PREFIX, Claims
 from ..storage.results import (
-    LABELS_FILE,
     NAMES_FILE,
     RUN_FILES,
     RunFolder,

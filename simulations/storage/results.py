@@ -3,7 +3,7 @@
 A run's folder holds config.json (run config and versions), partition.json, rounds.jsonl
 (one line per round; round 0 is before training), time.json (the wall time) and, after a
 failure, error.json. A single run also has model.pt. In an experiment's root folder,
-settings.json maps folder names to the labels in tables.
+settings.json has the method, size and swept values of each row.
 
 If a run was resumed from a checkpoint with different settings, config.json has two more
 entries: `since`, the first round with the current settings, and `earlier`, a list of
@@ -44,8 +44,6 @@ _VERSIONS_OF = ("constriction", "flwr", "numpy", "torch")
 
 _LONGEST_NAME = 100
 NAMES_FILE = "settings.json"
-#: The user's own names for the rows. No command writes, moves or deletes this file.
-LABELS_FILE = "labels.json"
 _ROUNDS = "rounds.jsonl"
 _TIME = "time.json"
 MODEL_FILE = "model.pt"
@@ -493,20 +491,6 @@ def uplink_label(uplink: str, preset: str) -> str:
 def folder_name(setting: str) -> str:
     """Convert a setting's name to a folder name that is safe in any shell."""
     return re.sub(r"[^\w.=]+", "-", setting).strip("-.")[:_LONGEST_NAME] or "setting"
-
-
-def write_names(root: Path, names: Mapping[str, str]) -> None:
-    """Add labels of an experiment's settings, by folder name, to settings.json."""
-    RunFolder.named(str(root)).write(NAMES_FILE, read_names(root) | dict(names))
-
-
-def read_names(root: Path) -> dict[str, str]:
-    """Read the labels of an experiment's settings, by folder name.
-
-    Without settings.json the result is empty, and folder names serve as labels.
-    """
-    path = root / NAMES_FILE
-    return dict(json.loads(path.read_text("utf-8"))) if path.is_file() else {}
 
 
 def existing_checkpoint(checkpoint: Path | None) -> Path | None:

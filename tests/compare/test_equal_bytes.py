@@ -3,6 +3,7 @@
 import csv
 import gc
 import io
+import json
 import shlex
 import subprocess
 import sys
@@ -172,6 +173,65 @@ def test_the_table_and_the_figure_have_the_main_metric(capsys, monkeypatch):
 def test_a_mistake_is_reported_before_any_run(flags, reason, records, capsys):
     assert reason in run_command(flags, capsys, exit_code=2).err
     assert not records
+
+
+@pytest.mark.ci
+def test_a_refused_compressor_runs_without_feedback(records, without_plots):
+    uplinks = "randk(fraction=0.1)", "randk(fraction=?)", TOPK
+    comparison = compare(*uplinks, out="report")
+    fixed, randk, topk = comparison.settings
+    assert fixed == "randk(fraction=0.1), feedback=plain"
+    assert randk.endswith(" for 2 kB, feedback=plain")
+    methods = [x.get("feedback") for x in comparison.settings.values()]
+    assert methods == ["plain", "plain", None]
+    assert not comparison.list_violations()
+    assert comparison.measure_message(randk) == pytest.approx(2000, rel=0.05)
+    records.clear()
+    assert list(compare(*uplinks, out="report").settings) == [fixed, randk, topk]
+    assert not records
+
+
+@pytest.mark.ci
+def test_each_given_feedback_is_a_row_and_is_never_replaced():
+    comparison = compare("randk(k=9)", sizes=(), feedbacks=["EF", "diana"])
+    kinds = {name: x.kind == "failed" for name, x in comparison.verdicts.items()}
+    assert kinds == {
+        "randk(k=9), feedback=ef": True,
+        "randk(k=9), feedback=diana": False,
+    }
+    assert "randk(k=9), feedback=ef failed" in comparison.format_table("markdown")
+
+
+@pytest.mark.ci
+def test_another_metric_and_own_names_need_no_run(records, capsys, monkeypatch):
+    figures = {}
+    monkeypatch.setattr(
+        Figure, "savefig", lambda f, p, **_: figures.update({p.name: f})
+    )
+    flags = f"--uplink {TOPK} --uplink-bytes 1kB --uplink-bytes 1GB --out report"
+    run_command(flags, capsys)
+    records.clear()
+    Path("report/labels.json").write_text(json.dumps({TOPK: "Top-k"}))
+    table = run_command(f"{flags} --metric loss --format markdown", capsys).out
+    assert not records
+    assert "| Server loss |" in table
+    assert "| Top-k for 1 kB |" in table
+    assert "Top-k could not reach a message size of 1.00 GB." in table
+    assert "Top-k for 1 kB: " in Path("report/comparison.txt").read_text()
+    figure = figures["uplink-bytes.pdf"]
+    assert figure.axes[0].get_ylabel() == "Server loss"
+    assert figure.axes[0].get_xticks().tolist() == [1]
+    assert [x.get_text() for x in figure.legends[0].get_texts()] == ["Top-k", PLAIN]
+    assert "choose from" in run_command(f"{flags} --metric x", capsys, exit_code=2).err
+
+
+@pytest.mark.ci
+def test_the_apps_own_method_has_its_name_in_the_table(tmp_path_factory):
+    config = {"own": str(tmp_path_factory.mktemp("state"))}
+    comparison = compare(TOPK, sizes=["1GB"], run_config=config)
+    *_, row, _, note = comparison.format_table("markdown").splitlines()
+    assert row.startswith("| f16() |")
+    assert note.endswith(f"{TOPK} could not reach a message size of 1.00 GB.")
 
 
 def test_a_pilot_needs_updates_and_fills_the_arrays_that_a_round_omits(tmp_path):

@@ -14,6 +14,8 @@ from fl_lowrank.compare import Comparison, compare_app, runs
 from fl_lowrank.compare.command import _split_at_seeds
 from fl_lowrank.compare.record import Call, RunRecord
 from fl_lowrank.compare.running import workspace
+from fl_lowrank.compressors import plugins
+from fl_lowrank.compressors.registry import CLASSES
 from tests.support.compared_folders import read_files, write_app
 from tests.support.local_jobs import run_here
 
@@ -90,6 +92,8 @@ def test_tolerances_and_results_of_the_app_do_not_count(name, jobs):
         ("compared_app.py", "files have changed (compared_app.py)"),
         ("data/input.txt", "input.txt"),
         ("data/more.txt", "more.txt"),
+        ("data/train-0001.png", "train-0001.png"),
+        ("data/comparison.json", "comparison.json"),
         ("site.csv", "(site.csv)"),
         (".env", "(.env)"),
         (None, "fl-lowrank is now 99 instead of"),
@@ -109,6 +113,84 @@ def test_any_other_change_starts_over(change, reason, jobs, capsys, monkeypatch)
     message = capsys.readouterr().err
     assert "Starting over" in message
     assert reason in message
+    assert read_results(OUT / "earlier-1") == before
+
+
+@pytest.mark.parametrize("out", [".", "data"])
+def test_the_users_files_among_the_results_count_and_stay(out, jobs):
+    names = "train-0001.png", "logs/train-seed-0.log"
+    Path(out, "logs").mkdir()
+    for name in names:
+        Path(out, name).write_text("mine")
+    compare(out=out)
+    Path(out, "server-loss.png").write_text("the figure")
+    compare(out=out)
+    assert len(jobs) == 4
+    Path(out, names[0]).write_text("edited")
+    compare(out=out)
+    assert len(jobs) == 8
+    assert all(Path(out, name).exists() for name in names)
+    assert Path(out, "earlier-1/server-loss.png").exists()
+    compare(out=out)
+    assert len(jobs) == 8
+
+
+OWN = """
+from dataclasses import dataclass
+from typing import ClassVar
+from fl_lowrank import TopK
+
+@dataclass(frozen=True)
+class Own(TopK):
+    name: ClassVar[str] = "{name}"
+"""
+
+
+@pytest.fixture
+def imports(monkeypatch):
+    """Yield two files with a compressor each, and forget them afterwards."""
+    names = "first_method", "second_method"
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv(plugins.MODULES, "")
+    for name in names:
+        Path(f"{name}.py").write_text(OWN.format(name=name))
+    yield {
+        "imports": [f"{x}.py" for x in names],
+        "uplinks": [f"{x}(k=1)" for x in names],
+    }
+    for name in names:
+        del sys.modules[name], CLASSES[name]
+
+
+@pytest.mark.parametrize(
+    ("imported", "code", "num_repeated"),
+    [
+        ([], "", 1),
+        (["first_method.py"], "", 6),
+        (["launcher.py"], "run_path('first_method.py')", 6),
+    ],
+)
+def test_an_edited_import_repeats_the_runs_that_need_it(
+    imported, code, num_repeated, imports, jobs, monkeypatch, capsys
+):
+    def run_job(job, workspace, *others, run_job=runs.run_job):
+        record = run_job(job, workspace, *others)
+        own = (job.settings or {}).get("uplink", "").replace("(k=1)", ".py")
+        workspace.imported = {Path(x).resolve() for x in (*imported, own) if ".py" in x}
+        return record
+
+    monkeypatch.setattr(runs, "run_job", run_job)
+    Path("launcher.py").write_text(code)
+    compare(**imports)
+    assert [Path(x).name for x in jobs[2].omitted_imports] == ["second_method.py"]
+    before = read_results(OUT)
+    jobs.clear()
+    with Path("first_method.py").open("a") as file:
+        file.write("# a comment")
+    compare(**imports)
+    assert len(jobs) == num_repeated
+    assert "first_method(k=1)" in [(job.settings or {}).get("uplink") for job in jobs]
+    assert "first_method.py" in capsys.readouterr().err
     assert read_results(OUT / "earlier-1") == before
 
 

@@ -264,3 +264,24 @@ def test_a_legacy_wrapper_is_observed_without_a_change_to_its_class(cls, expecte
         server.strategy.evaluate(0, Parameters([], "numpy.ndarray"))
         assert vars(type(strategy)) == members
     assert pairing.record.curves == expected
+
+
+@pytest.mark.parametrize("settings", [None, DEFAULTS])
+@pytest.mark.parametrize("wrap", [lambda x: x, Compressed], ids=["bare", "compressed"])
+def test_a_metric_named_like_one_of_the_ledger_is_kept(settings, wrap):
+    class Counting(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            metrics["round"] = 10 * server_round
+            return arrays, metrics
+
+    def evaluate(number, arrays):
+        return MetricRecord({"dropped": 0.5})
+
+    with Pairing(settings, 0) as pairing:
+        grid, arrays = pairing.connect(answer, 2), ArrayRecord(create_model())
+        wrap(Counting(1, 0)).start(grid, arrays, 2, evaluate_fn=evaluate)
+    assert pairing.record.reported == {
+        "train round": {1: 10, 2: 20},
+        "server dropped": {0: 0.5, 1: 0.5, 2: 0.5},
+    }

@@ -199,3 +199,11 @@ def test_commands_are_split_without_a_shell():
 def test_invalid_commands_name_their_cause(options, message, capsys):
     assert main(["compare", *shlex.split(options)]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_script_without_a_federation_has_not_failed(tmp_path_factory):
+    script = tmp_path_factory.mktemp("app") / "train.py"
+    script.write_text("print('trained')")
+    with pytest.raises(AppError, match="expected the script to call start_") as caught:
+        compare_app(script)
+    assert "fails" not in str(caught.value)

@@ -70,6 +70,9 @@ def test_the_papers_table_has_the_interval_of_the_verdict():
         "| :-- | --: | --: | --: | --: |",
         "| plain Flower | 22.00 ± 2.00 |  | 0.100 | 0.100 |",
         "| default | 20.00 ± 1.00 | -2.00 [-4.48, +0.48] | 0.00200 | 0.00200 |",
+        "",
+        "± is the standard deviation over the seeds. Brackets hold the 95% confidence "
+        "interval, paired by seed.",
     ]
 
 
@@ -210,6 +213,7 @@ def test_equal_curves_are_visible_at_whole_rounds(curve, tmp_path, monkeypatch):
     panel = picture[bottom:top, left:right]
     colors = {to_rgb(line.get_color()) for line in figures[0].legends[0].get_lines()}
     assert len(colors) == 3
+    assert len({line.get_linewidth() for line in figures[0].axes[0].lines}) == 1
     for color in colors:
         assert np.isclose(panel, color, atol=0.01).all(axis=2).sum() > 10
 
@@ -238,3 +242,50 @@ def test_the_report_gives_the_ratio_on_the_network_only_if_it_is_much_lower():
         for call in run.calls:
             call.overhead = 400
     assert "overhead" not in str(comparison)
+
+
+@pytest.mark.parametrize(
+    ("metric", "curve", "last", "kind"),
+    [
+        ("server recall", [6 / 16, 12 / 16], 11 / 16, "undecided"),
+        ("server recall", [25, 100], 75, "undecided"),
+        ("server f1", [0.31, 0.857], 0.8, "undecided"),
+        ("server error", [10 / 16, 1 / 16], 2 / 16, "undecided"),
+        ("server error", [10, 1], 2, "undecided"),
+        ("server recall", [6 / 16, 12 / 16], 4 / 16, "worse"),
+        ("server recall", [0, 1], 0, "worse"),
+        ("server error", [10 / 16, 1 / 16], 9 / 16, "worse"),
+    ],
+)
+def test_a_control_that_has_not_moved_proves_only_a_collapse(metric, curve, last, kind):
+    verdict = judge(metric, curve, [curve[0], last], seeds=1)
+    assert verdict.kind == kind
+    assert ("--seeds 3" in verdict.sentence) == (kind == "undecided")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "cell"),
+    [
+        ([0.5, 0.9], [0.5, 0.8], "90.00%"),
+        ([-900, -173.98], [-900, -180], "-174.0"),
+        ([-0.5, 0.9], [-0.5, 0.8], "0.9000"),
+        ([0.5, 0.9], [0.5, -173.98], "0.9000"),
+        ([50, 90], [50, 80], "90.00"),
+    ],
+)
+def test_only_values_between_0_and_1_are_percentages(old, new, cell):
+    comparison = compare([{"server r2": old}], [{"server r2": new}])
+    (line,) = (x for x in str(comparison).splitlines() if x.startswith("server r2"))
+    assert line.split()[2] == cell
+    assert ("r2 (%)" in comparison.format_table("markdown")) == cell.endswith("%")
+
+
+@pytest.mark.parametrize("form", ["markdown", "latex"])
+def test_the_papers_table_names_a_loss_in_another_metric(form):
+    plain = {"server accuracy": [0.5, 0.9], "server loss": [2, 1]}
+    comparison = compare([plain] * 3, [plain | {"server loss": [2, 1.137]}] * 3)
+    table = comparison.format_table(form).replace("\\%", "%")
+    assert "+0.00" in table
+    assert "default is worse than plain Flower: the loss is 13.7% higher" in table
+    comparison.metric = "loss"
+    assert "+0.137" in comparison.format_table(form)

@@ -41,7 +41,7 @@ def compare(gaps, control=(), **tolerances):
         ([-0.5], [0.1], "undecided", "--seeds 3"),
         ([-0.01, 0, 0.01], [], "no visible loss", "±2.5 points"),  # 4.3 * 0.01 / √3
         ([-0.02, -0.021, -0.022], [0, 0, 0], "worse", "2.1 points lower"),
-        ([-0.02, -0.021, -0.022], [-0.1, 0, 0.1], "undecided", "--seeds 91"),
+        ([-0.02, -0.021, -0.022], [-0.1, 0, 0.1], "undecided", "--seeds 90"),
         ([-0.3, -0.31, -0.32], [-0.3, -0.31, -0.32], "worse", "31.0 points lower"),
         ([0, 0, -0.7], [0, 0, 0], "undecided", "--seeds 15"),
         ([0, 0, math.nan], [], "worse", "not finite"),

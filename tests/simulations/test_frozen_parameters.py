@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from fl_lowrank.simulations import load_results
+from simulations.report.notes import notes
 from simulations.report.protocol import describe_protocol
 from simulations.report.rows import read_rows
 
@@ -32,14 +33,22 @@ def test_an_uncompressed_row_shows_no_saving(simulate, uplink, caplog):
     Path("frozen.py").write_text(MODEL)
     simulate(f"{TASK} --uplink {uplink} --uplink f16()")
     plain, half = load_results("runs/a")
-    for key in ("uplink_ratio", "downlink_ratio", "total_ratio"):
-        assert plain[key] == pytest.approx(1, abs=0.05)
-    assert 0.7 < plain["total_ratio_with_overhead"] < 1.5
+    (path,) = Path("runs/a").glob(f"{uplink.strip('()')}/*/rounds.jsonl")
+    rounds = list(map(json.loads, path.read_text().splitlines()))
+    assert plain["uplink_bytes"] == sum(x["bytes_up"] for x in rounds)
+    assert plain["downlink_bytes"] == sum(x["bytes_down"] for x in rounds)
+    whole = 1 + FROZEN / TRAINED  # identity() omits the arrays that have not changed
+    ratio = 1 if uplink == "identity()" else 1 / whole
+    assert plain["uplink_ratio"] == pytest.approx(ratio, rel=0.05)
+    assert plain["downlink_ratio"] == pytest.approx((10 + 2 * whole) / 12 / whole, 0.05)
+    assert plain["total_ratio"] < plain["total_ratio_with_overhead"] < 1
     # Two clients train and evaluate in three rounds.
     assert half["uplink_ratio"] * half["uplink_bytes"] == pytest.approx(6 * TRAINED)
     assert half["uplink_ratio"] == pytest.approx(2, rel=0.05)
     rows = read_rows(Path("runs/a")).own
-    assert rows[1].total("bytes_down_dense") == pytest.approx(12 * TRAINED + 2 * FROZEN)
+    assert rows[1].reference_down == pytest.approx(12 * TRAINED + 2 * FROZEN)
+    assert "--initial-model seed" in " ".join(notes(rows))
+    assert "--initial-model seed" not in " ".join(notes(rows[:1]))
     assert "Frozen parameters are 86.6% of the model's bytes" in describe_protocol(rows)
     ratios = re.findall(r"overall compression ratio ([\d.]+)x", caplog.text)
     expected = [plain["total_ratio"], half["total_ratio"]]

@@ -7,6 +7,7 @@ import json
 import pandas as pd
 import pytest
 
+from fl_lowrank.compare.equal_bytes.fitting import RowFit
 from fl_lowrank.simulations import load_results
 from simulations.errors import SimulationError
 from simulations.report.equal_bytes import describe_misses, write_sizes_figure
@@ -14,6 +15,7 @@ from simulations.report.figures import write_traffic
 from simulations.report.main import main
 from simulations.report.protocol import describe_protocol
 from simulations.report.rows import read_rows
+from simulations.storage.fits import write_fits
 from tests.support.reports import PLAIN, write_fitted, write_row
 
 
@@ -42,7 +44,9 @@ def print_table(capsys, root, *flags):
 
 def test_the_table_has_deviation_interval_and_bytes(two_rows, capsys):
     """The differences are -1, -2 and -3 points, and t is 4.303 for three seeds."""
-    header, _, plain, sign = print_table(capsys, two_rows, "markdown").splitlines()
+    table = print_table(capsys, two_rows, "markdown")
+    header, _, plain, sign, _, note = table.splitlines()
+    assert note.startswith("± is the standard deviation over the seeds.")
     assert "vs. identity() (points, 95% CI)" in header
     assert plain == "| identity() | 82.00 ± 2.00 |  | 2.00 | 0.00 |"
     assert sign == "| sign() | 80.00 ± 1.00 | -2.00 [-4.48, +0.48] | 0.000200 | 0.00 |"
@@ -61,6 +65,32 @@ def test_the_table_has_deviation_interval_and_bytes(two_rows, capsys):
 def test_a_rows_name_stays_text(two_rows, capsys, form, name, cell):
     (two_rows / "labels.json").write_text(json.dumps({"sign()": name}))
     assert f"\n{cell}" in print_table(capsys, two_rows, form)
+
+
+def test_the_table_says_what_is_averaged_and_missing(tmp_path, capsys):
+    write_row(tmp_path, PLAIN, {0: 0.8}, rounds=6, uplink=PLAIN)
+    write_fits(tmp_path, {"a": RowFit("topk(k=?)", 10**6, failure="It is too much.")})
+    notes = (
+        "Test accuracy: mean of the last 3 evaluations.",
+        "topk(k=?) could not reach a message size of 1.00 MB.",
+    )
+    assert print_table(capsys, tmp_path, "markdown").endswith(f"{' '.join(notes)}\n")
+    main([str(tmp_path), "--format", "csv"])
+    output = capsys.readouterr()
+    assert len(output.out.splitlines()) == 2
+    assert tuple(output.err.splitlines()[:2]) == notes
+
+
+def test_another_metric_fills_the_table_and_the_figure(two_sizes, capsys, figures):
+    table = print_table(capsys, two_sizes, "markdown", "--metric", "loss")
+    assert "| Test loss (nats, ± SD) |" in table
+    assert "| topk(k=2) for 2 kB | 0.450 ± 0.071 |" in table
+    assert main([str(two_sizes), "--metric", "loss"]) == 0
+    (axes,) = figures["equal-bytes.pdf"].axes
+    assert axes.get_ylabel().startswith("Test loss")
+    assert [x.get_text() for x in axes.get_xticklabels()] == ["2", "8"]
+    assert main([str(two_sizes), "--metric", "recall"]) != 0
+    assert "choose from accuracy, loss" in capsys.readouterr().err
 
 
 def test_any_row_can_be_the_baseline(two_rows):
@@ -118,8 +148,10 @@ def test_the_protocol_names_the_step_ahead(tmp_path, release, feedback, words):
 def test_the_protocol_names_the_rows_that_differ(two_rows):
     write_row(two_rows, "fast", {0: 0.5}, uplink="sign()", lr=0.3, momentum=0.9)
     text = describe_protocol(read_rows(two_rows).own)
-    assert "for 2 epochs with SGD (batch size 16, learning rate 0.1). For fast," in text
-    assert "learning rate 0.3, momentum 0.9" in text
+    assert "for 2 epochs with SGD (batch size 16, learning rate 0.1)." in text
+    header, first, _, fast = (x.split() for x in text.split("\n\n")[1].splitlines())
+    assert header == ["row", "lr", "momentum", "seeds"]
+    assert (first[:3], fast) == ([PLAIN, "0.1", "0"], ["fast", "0.3", "0.9", "0"])
     assert "For identity(), the downlink is not compressed." in text
 
 

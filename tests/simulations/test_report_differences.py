@@ -90,10 +90,10 @@ def test_a_target_that_the_initial_model_meets_is_omitted(tmp_path, figures):
 
 
 def test_rounds_of_an_older_release_do_not_count_as_zero(tmp_path, figures):
-    write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1))
+    write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1), rounds=4)
     folder = RunFolder(tmp_path / "run" / "seed-0")
     rounds = folder.read_rounds()
-    del rounds[1]["balanced_accuracy"]
+    del rounds[3]["balanced_accuracy"]
     folder.write_rounds(rounds)
     assert report(tmp_path)[1]["run"]["balanced_accuracy"] == ""
 

@@ -24,8 +24,8 @@ from simulations.storage.results import (
     RunFolder,
     changed_settings,
     stored_settings,
-    write_names,
 )
+from tests.support.reports import write_labels
 
 Y = (torch.arange(40) % 4 == 0).long()
 X = torch.rand(40, 5, 6, generator=torch.Generator().manual_seed(0)) + Y[:, None, None]
@@ -183,7 +183,7 @@ def test_a_run_records_its_model_and_balanced_accuracy(define, tmp_path, caplog)
 
 
 def test_a_run_of_an_experiment_saves_no_model(tmp_path):
-    write_names(tmp_path, {"row": "row"})
+    write_labels(tmp_path, {"row": "row"})
     RunFolder.named(str(tmp_path / "row" / "seed-0")).write_model(Net())
     assert not list(tmp_path.rglob("*.pt"))
 

@@ -38,11 +38,11 @@ def _write_run(
 @pytest.mark.parametrize(
     ("runs", "caption"),
     [
-        ([[0.1, 0.2, 0.3, 0.4]], "mean of the last 3 evaluations"),
+        ([[0.1, 0.2, 0.3, 0.4]], "mean of the last 2 evaluations"),
         pytest.param(
             [[0.1, None, None, 0.4]], "the last evaluation.", id="one evaluation"
         ),
-        ([[0.1] * 3, [0.1] * 9], "mean of the last 2 to 5 evaluations"),
+        ([[0.1] * 4, [0.1] * 20], "mean of the last 2 to 5 evaluations"),
     ],
 )
 @pytest.mark.usefixtures("figures")
@@ -55,14 +55,25 @@ def test_the_caption_counts_the_averaged_evaluations(runs, caption, tmp_path) ->
     assert f"Test accuracy: {caption}" in " ".join(shown.getvalue().split())
 
 
+@pytest.mark.parametrize(
+    ("num_rounds", "averaged"),
+    [(1, [1]), (2, [2]), (5, [3, 4, 5]), (8, [5, 6, 7, 8]), (12, [8, 9, 10, 11, 12])],
+)
+def test_no_evaluation_of_the_first_half_is_averaged(num_rounds, averaged, tmp_path):
+    _write_run(tmp_path, [number / 100 for number in range(num_rounds + 1)])
+    (summary,) = read_summaries(tmp_path)
+    assert summary.averaged_rounds == averaged
+    assert summary.last_accuracy == pytest.approx(np.mean(averaged) / 100)
+
+
 def test_summaries_aggregate_the_seeds_of_each_setting(tmp_path: Path) -> None:
     _write_run(tmp_path / "a" / "seed-0", [0.1, 0.4, 0.6, 0.8, 0.8, 0.8, 0.8])
     _write_run(tmp_path / "a" / "seed-1", [0.1, 0.4, 0.8, 0.9, 0.9, 0.9, 0.9])
     _write_run(tmp_path / "b" / "seed-0", [0.2] * 7, bytes_up=400)
     a, b = read_summaries(tmp_path)
     assert (a.name, b.name) == ("a", "b")
-    assert a.last_accuracy == pytest.approx((0.76 + 0.88) / 2)
-    assert a.last_accuracy_deviation == pytest.approx(0.12 / 2**0.5)
+    assert a.last_accuracy == pytest.approx((0.8 + 0.9) / 2)
+    assert a.last_accuracy_deviation == pytest.approx(0.1 / 2**0.5)
     assert b.last_accuracy_deviation is None
     assert a.first_round_reaching(0.7) == 2
     assert b.first_round_reaching(0.7) is None
@@ -88,7 +99,7 @@ def test_summary_uses_only_rounds_that_all_seeds_evaluated(tmp_path: Path) -> No
     (summary,) = read_summaries(tmp_path)
     assert summary.evaluated_rounds.tolist() == [0, 2, 4]
     assert summary.accuracy == pytest.approx([0.1, 0.4, 0.6])
-    assert summary.last_accuracy == pytest.approx(0.5)
+    assert summary.last_accuracy == pytest.approx(0.6)
     assert summary.first_round_reaching(0.6) == 4
     assert summary.megabytes_sent_up == pytest.approx([0, 2e-4, 4e-4])
     assert summary.bytes_up == 400
@@ -134,7 +145,7 @@ def test_report_prints_a_table_and_draws(tmp_path: Path) -> None:
         for line in text.getvalue().splitlines()
         if line.startswith("a ")
     )
-    assert training == ["a", "72.50%", "95.00%", "2", "-", "2.2", "-"]
+    assert training == ["a", "95.00%", "95.00%", "2", "-", "2.2", "-"]
     megabytes = "0.000200", "0.00200", "0.000403"
     assert communication == ["a", *megabytes, "40.0x", "10.0x", "12.3x", "-"]
     assert (tmp_path / "plot.png").read_bytes()[:4] == b"\x89PNG"

@@ -5,14 +5,16 @@ import json
 import pytest
 
 from fl_lowrank.simulations import load_results
+from simulations.experiments import Experiment
 from simulations.experiments.tradeoff import BASELINE
 from simulations.report.colors import choose_colors
 from simulations.report.equal_bytes import describe_misses, write_sizes_figure
-from simulations.report.figures import write_traffic
+from simulations.report.figures import write_figure, write_picture, write_traffic
 from simulations.report.main import main
 from simulations.report.protocol import describe_protocol
 from simulations.report.rows import read_rows
 from simulations.report.tradeoff import write_tradeoff
+from simulations.storage.rows import write_facets
 from tests.support.reports import PLAIN, report, write_fitted, write_row
 
 TOPK = "topk(k=?)"
@@ -38,6 +40,42 @@ def read_legend(figure):
     return {text.get_text(): line.get_color() for text, line in pairs}
 
 
+def read_varied_settings(protocol):
+    return [" ".join(x.split()) for x in protocol.split("\n\n")[1].splitlines()]
+
+
+@pytest.mark.parametrize(
+    ("write", "per_value"), [(write_traffic, 1), (write_picture, 2), (write_figure, 4)]
+)
+def test_each_value_has_panels_in_the_figures_of_curves(
+    write, per_value, sweep, figures
+):
+    write(sweep / "a.png", read_rows(sweep).own)
+    titles = [axes.get_title() for axes in figures["a.png"].axes]
+    assert titles == ["alpha=0.5"] * per_value + ["alpha=1.0"] * per_value
+    last = figures["a.png"].axes[-1].lines
+    assert [line.get_ydata()[-1] for line in last] == pytest.approx(
+        [90, 30, 30, 50, 50]
+    )
+    assert len({line.get_linewidth() for line in last}) == 1
+
+
+@pytest.mark.parametrize("is_of_earlier_release", [False, True])
+def test_a_comma_in_a_value_is_no_method(is_of_earlier_release, tmp_path):
+    files = "/data/sales, 2024.csv", "/data/sales, 2025.csv"
+    options = {"dataset": files, "uplink": ["sign()", "topk(k=2)"], "lr": [0.1, 0.2]}
+    runs = Experiment(2).comparing(options).runs({}, None)
+    for run in runs:
+        write_row(tmp_path, run.setting, {0: 0.5}, **run.settings.to_run_config())
+    if not is_of_earlier_release:
+        write_facets(tmp_path, {run.row_folder: run.facets for run in runs})
+    rows = read_rows(tmp_path).own
+    assert rows[0].name == "dataset=/data/sales, 2024.csv, sign(), lr=0.1"
+    assert rows[0].facets.method == "sign()"
+    assert rows[0].facets.sweep == {"dataset": files[0], "lr": "0.1"}
+    assert [row.facets for row in rows] == [run.facets for run in runs]
+
+
 def test_each_value_has_a_panel_whose_lines_join_a_methods_sizes(sweep, figures):
     write_sizes_figure(sweep / "a.png", read_rows(sweep).own)
     panels = figures["a.pdf"].axes
@@ -56,7 +94,7 @@ def test_a_method_has_one_color_and_its_own_name_in_all_figures(sweep, figures):
     write_traffic(sweep / "b.png", rows.own)
     methods, curves = read_legend(figures["a.pdf"]), read_legend(figures["b.pdf"])
     assert list(methods) == ["Top-k", "svd(rank=?)", "Dense"]
-    assert (len(set(methods.values())), len(curves)) == (3, 10)
+    assert (len(set(methods.values())), len(curves)) == (3, 5)
     for name, color in curves.items():
         (method,) = (x for x in methods if x[:3] == name[:3])
         assert color == methods[method]
@@ -102,9 +140,10 @@ def test_each_swept_setting_is_a_column_and_is_listed_once(tmp_path):
     values = [(x["alpha"], x["batch_size"]) for x in load_results(tmp_path)]
     assert values == [(0.5, 8), (0.5, 32), (1, 8), (1, 32)] * 2
     text = describe_protocol(read_rows(tmp_path).own)
-    assert "alpha 0.5 or 1" in text
-    assert "batch size 8 or 32" in text
-    assert (text.count("alpha"), text.count("batch")) == (1, 1)
+    assert "(alpha 0.5," in text
+    assert "(batch size 8," in text
+    lines = ["alpha batch-size", "0.5 8", "0.5 32", "1 8", "1 32"]
+    assert read_varied_settings(text) == lines
 
 
 def test_the_protocol_names_values_that_change_a_sentence_or_are_in_none(tmp_path):
@@ -115,10 +154,8 @@ def test_the_protocol_names_values_that_change_a_sentence_or_are_in_none(tmp_pat
                 tmp_path, f"optimizer={name}, max-norm={norm}", {0: 0.5}, **settings
             )
     text = describe_protocol(read_rows(tmp_path).own)
-    assert (
-        "For optimizer=adamw, in a round, a client trains for 2 epochs with A" in text
-    )
-    assert "The setting max-norm is 1.0 or 2.0." in text
+    lines = ["optimizer max-norm", "sgd 1", "sgd 2", "adamw 1", "adamw 2"]
+    assert read_varied_settings(text) == lines
 
 
 def test_unequal_downlinks_at_one_size_are_named(sweep):

@@ -11,14 +11,26 @@ from fl_lowrank.compare.equal_bytes.fitting import RowFit
 from simulations.config import default_run_config
 from simulations.report.main import write_report
 from simulations.storage.fits import write_fits
-from simulations.storage.results import RunFolder, folder_name, write_names
+from simulations.storage.results import NAMES_FILE, RunFolder, folder_name
+from simulations.storage.rows import read_facets
 
 PLAIN = "identity()"
 
 
+def write_labels(root, labels):
+    """Store the labels of rows by their folders, as releases up to 0.25 did."""
+    folder = RunFolder.named(str(root))
+    folder.write(NAMES_FILE, (folder.read(NAMES_FILE) or {}) | labels)
+
+
+def read_labels(root):
+    """Return the label of each row, by its folder."""
+    return {row: facets.label for row, facets in read_facets(root).items()}
+
+
 def write_row(root, name, by_seed, *, rounds=2, counts=(), size=100, **settings):
     """Write runs with a constant accuracy, of which the balanced one is half."""
-    write_names(root, {folder_name(name): name})
+    write_labels(root, {folder_name(name): name})
     for seed, accuracy in by_seed.items():
         path = root / folder_name(name) / f"seed-{seed}"
         entry = {"accuracy": accuracy, "loss": 1 - accuracy}

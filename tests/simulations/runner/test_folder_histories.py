@@ -16,7 +16,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from simulations.storage.results import RunFolder, read_configs, read_names
+from simulations.storage.results import RunFolder, read_configs
+from tests.support.reports import read_labels
 from tests.support.result_folders import (
     OWN_ROWS,
     ROOT,
@@ -188,7 +189,7 @@ class FolderHistory(RuleBasedStateMachine):
     @invariant()
     def labels_have_the_values_of_their_runs(self):
         for root in ROOT, *ROOT.glob("replaced/*"):
-            for row, label in read_names(root).items():
+            for row, label in read_labels(root).items():
                 value = re.search(r"part\(fraction=([\d.]+)", label)
                 if value and "fraction" not in row:
                     runs = (root / row).glob("seed-*")

@@ -21,10 +21,10 @@ from simulations.storage.results import (
     RunFolder,
     get_last_round,
     read_configs,
-    read_names,
 )
 from tests.support import simulation_runs
 from tests.support.locks import break_locks
+from tests.support.reports import read_labels
 from tests.support.result_folders import (
     MODEL,
     OWN_ROWS,
@@ -213,7 +213,7 @@ def test_a_run_without_stored_arguments_keeps_its_label(commands, own_rows):
     commands.resume()
     assert list_labels() == own_rows
     commands.resume("--num-rounds 3")
-    assert read_names(ROOT)["part"] == "part(fraction=0.9)"
+    assert read_labels(ROOT)["part"] == "part(fraction=0.9)"
 
 
 @pytest.mark.parametrize("num_rounds", [in_ci(2), 3, in_ci(10)])

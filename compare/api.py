@@ -267,9 +267,8 @@ def _list_settings(
         )
     elif downlinks:
         common["downlink"] = downlinks[0]
-    chosen = [*dict.fromkeys(str(feedback.named(x)) for x in _to_list(feedbacks))] or [
-        ""
-    ]
+    named = (str(feedback.named(text)) for text in _to_list(feedbacks))
+    chosen = list(dict.fromkeys(named)) or [""]
     fixed = [
         Setting(Facets(name), arguments).with_feedback(method)
         for name, arguments in settings.items()

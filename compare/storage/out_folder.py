@@ -77,7 +77,7 @@ class Series:
     fits: dict[str, RowFit] = field(default_factory=dict)
     refused: list[str] = field(default_factory=list)
     runs: list[str] = field(default_factory=list)
-    owns_folder: bool = True
+    owns_folder: bool = False
 
 
 class OutFolder:

@@ -124,8 +124,7 @@ def test_the_experiment_reports_the_limited_classes(simulate, tmp_path, figures)
     rounds = RunFolder(root / "600-bytes" / "seed-0").read_rounds()
     _, own = figures["limits.png"].axes
     assert list(own.lines[-1].get_xdata()) == [600, 1500, 3000]
-    mean = np.mean([entry[LIMITED] for entry in rounds[1:]])
-    assert own.lines[-1].get_ydata()[0] == pytest.approx(100 * mean)
+    assert own.lines[-1].get_ydata()[0] == pytest.approx(100 * rounds[2][LIMITED])
 
 
 def test_the_figure_needs_rows_that_differ_only_in_their_limits(tmp_path, figures):

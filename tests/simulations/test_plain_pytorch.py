@@ -123,9 +123,10 @@ def test_a_row_of_the_summary_follows_from_the_rounds(tmp_path, capsys, monkeypa
         "total_ratio": (dense_up + dense_down) / (up + down + evaluation),
         "final_accuracy": lines[-1]["accuracy"],
         **{"message_bytes": up / (6 * 2), "target_bytes": "", "method": ""},
+        **{"uplink_reference_bytes": dense_up, "downlink_reference_bytes": dense_down},
     }
     for key in "accuracy", "balanced_accuracy", "loss":
-        count, factor, unit = (1, 1, "") if key == "loss" else (5, 100, "_points")
+        count, factor, unit = (1, 1, "") if key == "loss" else (3, 100, "_points")
         own, base = (fmean(x[key] for x in run[-count:]) for run in (lines, plain))
         expected |= {key: own, f"{key}_difference{unit}": factor * (own - base)}
         expected |= {f"{key}_std": "", f"{key}_difference{unit}_stderr": ""}

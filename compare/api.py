@@ -333,7 +333,7 @@ def _describe_origin(
         return is_output or path == caller or path in results
 
     sources = (path for x in imports for path in x.sources)
-    return describe_origin(options, workspace, scripts, sources, is_ignored)
+    return describe_origin(options, workspace, scripts, is_ignored, sources)
 
 
 def _to_list(texts: Iterable[object]) -> list[str]:

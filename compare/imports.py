@@ -63,7 +63,8 @@ def load_import(module: str) -> Import:
         if issubclass(cls, Compressor) and not cls.__module__.startswith("fl_lowrank.")
     ]
     names = {cls.name for cls in classes if "name" in vars(cls)}
-    files = {Path(inspect.getfile(x)).resolve() for x in (loaded, *classes)}
+    paths = inspect.getfile(loaded), *map(inspect.getfile, classes)
+    files = {Path(path).resolve() for path in paths}
     return Import(entry, frozenset(names), {x: x.read_bytes() for x in sorted(files)})
 
 

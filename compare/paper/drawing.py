@@ -208,7 +208,7 @@ def color_rows(
     The methods of the first uncompressed row, and of the first row with the default
     preset, have the same colors in every report.
     """
-    fixed = {}
+    fixed: dict[str, str] = {}
     for color, rows in ((DEFAULT_COLOR, defaults), (BASELINE_COLOR, baselines)):
         fixed |= {methods[row]: color for row in islice(rows, 1)}
     colors = assign_colors(methods.values(), fixed)

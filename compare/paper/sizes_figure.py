@@ -25,9 +25,9 @@ def write_sizes_figure(path: Path, paper: PaperRows, colors: Mapping[str, str]) 
     rows.sort(key=lambda row: row.is_uncompressed)
     titles = list(dict.fromkeys(describe_sweep(x.sweep) for x in rows if x.sweep))
     is_one_method = len({row.method for row in rows}) == 1
-    ylabel = metric.axis_label
+    xlabel, ylabel = _XLABEL, metric.axis_label
     if any(row.results[metric].deviation is not None for row in rows):
-        ylabel += "\nBars: standard deviation over seeds"
+        xlabel += "\nBars: standard deviation over the seeds"
     ticks = sorted(row.target / 1000 for row in rows if row.target)
     ticks += [
         x.message_bytes / 1000 for x in rows if not (x.target or x.is_uncompressed)
@@ -45,7 +45,7 @@ def write_sizes_figure(path: Path, paper: PaperRows, colors: Mapping[str, str]) 
                 line_colors[name] = colors[row.name]
         levels |= {name for name, own in lines.items() if own[0].is_uncompressed}
         curves = {name: _create_curve(own, rows, metric) for name, own in lines.items()}
-        panels.append(Panel(_XLABEL, ylabel, curves, title, log="x", xticks=ticks))
+        panels.append(Panel(xlabel, ylabel, curves, title, log="x", xticks=ticks))
     figure = plot_panels(panels, line_colors, levels=levels)
     save_figure(figure, path, DPI, with_pdf=True)
 

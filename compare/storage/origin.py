@@ -104,8 +104,8 @@ def describe_origin(
     options: Mapping[str, object],
     workspace: Workspace,
     scripts: Iterable[Path],
-    imports: Iterable[Path],
     is_ignored: Callable[[Path], bool],
+    imports: Iterable[Path] = (),
 ) -> Origin:
     """Return the origin of the runs that would start now.
 

@@ -75,4 +75,5 @@ def select_results(paths: Iterable[Path]) -> set[Path]:
         if path.match(mark)
     }
     results = {folder: names for folder in folders if (names := list_results(folder))}
-    return {x / name for x, names in results.items() for name in (*names, LABELS_FILE)}
+    labels = {folder / LABELS_FILE for folder in results}
+    return labels | {x / name for x, names in results.items() for name in names}

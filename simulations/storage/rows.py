@@ -33,7 +33,8 @@ def read_facets(root: Path) -> dict[str, Facets]:
 
 def _parse_label(label: str, folder: Path) -> Facets:
     """Recover a row from its label, which is all that releases up to 0.25 stored."""
-    config = next((x["run_config"] for x in read_configs(folder).values()), {})
+    configs = (x["run_config"] for x in read_configs(folder).values())
+    config: dict[str, Any] = next(configs, {})
     names, sweep, place = [], dict[str, str](), None
     for part in _split_label(label, config):
         key, sign, value = part.partition("=")

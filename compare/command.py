@@ -24,6 +24,7 @@ from fl_lowrank.runtime.system import STOP_SIGNALS
 from .api import COMMAND, compare_app
 from .comparison import Comparison
 from .paper.table import FORMATS, print_table
+from .reporting.names import rename_columns
 from .reporting.paper import list_paper_rows
 from .reporting.text import list_caveats
 from .running.configs import read_config
@@ -187,7 +188,8 @@ def _split_at_seeds(arguments: Sequence[str]) -> tuple[str, str]:
 def _print_result(comparison: Comparison, form: str | None) -> None:
     """Print the report or JSON; or a paper's table, and to standard error its notes."""
     if form is not None and form in FORMATS:
-        print_table(list_paper_rows(comparison), form, list_caveats(comparison))
+        caveats = list_caveats(rename_columns(comparison))
+        print_table(list_paper_rows(comparison), form, caveats)
     else:
         print(comparison.to_json() if form else comparison, flush=True)
 

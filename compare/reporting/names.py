@@ -18,15 +18,13 @@ def show_facets(results: Measurements, name: str) -> Facets:
 
 
 def rename_columns(results: Measurements) -> Measurements:
-    """Return a copy for the text report, whose settings have the user's own names."""
+    """Return a copy for the text report, whose settings are named as in the figures."""
 
     def rename[Value](columns: dict[str, Value]) -> dict[str, Value]:
         return {name_column(name): value for name, value in columns.items()}
 
     def name_column(name: str) -> str:
-        label = show_facets(results, name).label
-        is_kept = name == PLAIN or label == get_facets(results, name).label
-        return name if is_kept else label
+        return name if name == PLAIN else show_facets(results, name).label
 
     renamed = copy.copy(results)
     renamed.settings, renamed.runs = rename(results.settings), rename(results.runs)

@@ -231,6 +231,7 @@ def test_the_apps_own_method_has_its_name_in_the_table(tmp_path_factory):
     comparison = compare(TOPK, sizes=["1GB"], run_config=config)
     *_, row, _, note = comparison.format_table("markdown").splitlines()
     assert row.startswith("| f16() |")
+    assert "your settings" not in str(comparison)
     assert note.endswith(f"{TOPK} could not reach a message size of 1.00 GB.")
 
 

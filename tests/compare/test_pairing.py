@@ -15,9 +15,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.clients import overrides as client_overrides
-from fl_lowrank.compare.grid import PairedGrid
-from fl_lowrank.compare.legacy import run_server
-from fl_lowrank.compare.pairing import DEFAULTS, Pairing
+from fl_lowrank.compare.record import DEFAULTS
+from fl_lowrank.compare.running.grid import PairedGrid
+from fl_lowrank.compare.running.legacy import run_server
+from fl_lowrank.compare.running.pairing import Pairing
 from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.strategies import overrides as server_overrides
 from tests.compare.app import Client, answer, create_model
@@ -263,3 +264,24 @@ def test_a_legacy_wrapper_is_observed_without_a_change_to_its_class(cls, expecte
         server.strategy.evaluate(0, Parameters([], "numpy.ndarray"))
         assert vars(type(strategy)) == members
     assert pairing.record.curves == expected
+
+
+@pytest.mark.parametrize("settings", [None, DEFAULTS])
+@pytest.mark.parametrize("wrap", [lambda x: x, Compressed], ids=["bare", "compressed"])
+def test_a_metric_named_like_one_of_the_ledger_is_kept(settings, wrap):
+    class Counting(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            metrics["round"] = 10 * server_round
+            return arrays, metrics
+
+    def evaluate(number, arrays):
+        return MetricRecord({"dropped": 0.5})
+
+    with Pairing(settings, 0) as pairing:
+        grid, arrays = pairing.connect(answer, 2), ArrayRecord(create_model())
+        wrap(Counting(1, 0)).start(grid, arrays, 2, evaluate_fn=evaluate)
+    assert pairing.record.reported == {
+        "train round": {1: 10, 2: 20},
+        "server dropped": {0: 0.5, 1: 0.5, 2: 0.5},
+    }

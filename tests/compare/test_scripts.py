@@ -14,12 +14,13 @@ import pytest
 import torch
 
 from fl_lowrank.__main__ import main
-from fl_lowrank.compare import AppError, compare_app, guard, process
-from fl_lowrank.compare.job import Job
-from fl_lowrank.compare.progress import Progress
+from fl_lowrank.compare import AppError, compare_app
 from fl_lowrank.compare.record import PLAIN
-from fl_lowrank.compare.scripts import read_scripts
-from fl_lowrank.compare.workspace import Workspace
+from fl_lowrank.compare.running import guard, process
+from fl_lowrank.compare.running.job import Job
+from fl_lowrank.compare.running.progress import Progress
+from fl_lowrank.compare.running.scripts import read_scripts
+from fl_lowrank.compare.running.workspace import Workspace
 from tests.support.compared_folders import read_files
 
 pytestmark = pytest.mark.ci
@@ -198,3 +199,11 @@ def test_commands_are_split_without_a_shell():
 def test_invalid_commands_name_their_cause(options, message, capsys):
     assert main(["compare", *shlex.split(options)]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_a_script_without_a_federation_has_not_failed(tmp_path_factory):
+    script = tmp_path_factory.mktemp("app") / "train.py"
+    script.write_text("print('trained')")
+    with pytest.raises(AppError, match="expected the script to call start_") as caught:
+        compare_app(script)
+    assert "fails" not in str(caught.value)

@@ -10,7 +10,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.research.consensus import Relay
 
 from ..ledger import Ledger
-from .files import CheckpointFile, read_for_resume, read_progress
+from .files import CheckpointFile, read_progress
 from .progress import TrainingProgress
 
 
@@ -47,25 +47,20 @@ def save_relay(
 
 
 def resume_relay(
-    who: str, path: Path, relay: Relay, initial: ArrayRecord
-) -> tuple[Ledger, TrainingProgress, Mapping[str, Any]] | None:
-    """Restore the relay's state from a checkpoint.
+    who: str, path: Path, state: dict[str, Any], relay: Relay, initial: ArrayRecord
+) -> tuple[Ledger, TrainingProgress, Mapping[str, Any]]:
+    """Restore the relay's state from the content of the checkpoint at a path.
 
     Returns
     -------
     tuple of Ledger, TrainingProgress and Mapping
-        The other values that were passed to `save_relay`; None if no round has ended.
+        The other values that were passed to `save_relay`.
 
     Raises
     ------
-    ProtocolError
-        If the file is missing, corrupted, or of an unsupported version.
     SettingError
         If the checkpoint belongs to a different model, graph or strategy.
     """
-    state = read_for_resume(who, path, "room")
-    if state is None:
-        return None
     progress = read_progress(who, path, state, initial)
     if state["strategy"] != who:
         msg = (

@@ -49,7 +49,7 @@ from fl_lowrank.wire.requests import EVALUATE, TRAIN
 from .. import overrides
 from ..aggregation.patience import Patience
 from ..checkpoint.decentralised import resume_relay, save_relay
-from ..checkpoint.files import CheckpointFile
+from ..checkpoint.files import CheckpointFile, read_for_resume
 from ..checkpoint.progress import TrainingProgress
 from ..ledger import Ledger
 from ..nodes.grid_traits import unwrap_grid
@@ -266,15 +266,17 @@ class Decentralised(Clocked):
         self._patience = self._new_patience()
         progress = TrainingProgress(initial_arrays)
         path = values.parse_path(resume)
-        resumed = None
-        if path is not None:
-            resumed = resume_relay(self.name, path, relay, initial_arrays)
-        if resumed is not None:
+        stored = path and read_for_resume(self.name, path, "room")
+        if path and stored:
+            resumed = resume_relay(self.name, path, stored, relay, initial_arrays)
             exchange.ledger, progress, clock = resumed
             self.restore_clock(clock)
         is_saved = self.checkpoint is not None or path is not None
         remove_with(relay.run_id, unwrap_grid(grid), None if is_saved else relay)
-        file = CheckpointFile(self.name, self.checkpoint) if self.checkpoint else None
+        file = self.checkpoint and CheckpointFile(self.name, self.checkpoint, stored)
+
+        is_resumed = bool(stored)
+        del stored  # it holds a copy of each node's model
 
         def save() -> None:
             if file is not None:
@@ -284,7 +286,7 @@ class Decentralised(Clocked):
         self.summary()
         save()  # so that no request ID is reused after a restart
         grid = wrap_grid(grid, exchange.registry, waits_for_uploads=True)
-        if resumed is None:  # a resumed run continues with the nodes that are connected
+        if not is_resumed:  # a resumed run continues with the nodes that are connected
             exchange.wait_for_all(grid)
         plan = RunArguments(
             grid,

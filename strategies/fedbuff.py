@@ -30,7 +30,7 @@ from .aggregation.patience import Patience
 from .checkpoint.progress import TrainingProgress
 from .nodes.exclusions import Exclusions
 from .reporting.round_metrics import rebuild_metrics
-from .running.asynchronous import run_versions
+from .running.asynchronous import refuse_restarts, run_versions
 from .running.loop import EvaluateFn, RunArguments, ShouldStop
 
 #: The run ends after this many consecutive failures per concurrent client.
@@ -352,7 +352,8 @@ class FedBuff(FedAvg):
         progress = progress or TrainingProgress(ArrayRecord())
         progress.arrays = progress.arrays or initial_arrays
         plan.track_configs(progress)
-        return run_versions(self, plan, progress)
+        with refuse_restarts(grid):
+            return run_versions(self, plan, progress)
 
 
 def _is_averaged(name: str, *values: np.ndarray[Any, Any]) -> bool:

@@ -7,7 +7,7 @@ client gets its next message as soon as it has answered the previous one.
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from logging import INFO
 from typing import Protocol
@@ -242,6 +242,19 @@ def _seeded_sampling(
     if isinstance(grid, CompressedGrid):
         return grid.drawing(purpose, *keys)
     return nullcontext()
+
+
+@contextmanager
+def refuse_restarts(grid: Grid) -> Iterator[None]:
+    """Let ``restart()`` raise while jobs and a buffer hold updates of older models."""
+    if not isinstance(grid, CompressedGrid):
+        yield
+        return
+    grid._run.is_buffered = True
+    try:
+        yield
+    finally:
+        grid._run.is_buffered = False
 
 
 def _list_resting_nodes(grid: Grid, *, has_begun: bool, is_stuck: bool) -> set[int]:

@@ -35,6 +35,10 @@ def compress_messages(
     are then only counted, and the result is empty.
     """
     run.check_not_replaced()
+    if purpose == "train":
+        run.restart_check.check_models(
+            model for m in messages for model in m.content.array_records.values()
+        )
     if not run.compresses:
         bypass = Reason.OFF
     if bypass is not None:

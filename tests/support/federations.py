@@ -71,7 +71,8 @@ class Federation:
         def train(message, context):
             client = partition_of(context)
             round_ = message.content["config"]["server-round"]
-            self.requests[round_, client] = [r for r in seen if r.purpose == TRAIN][-1]
+            if requests := [r for r in seen if r.purpose == TRAIN]:
+                self.requests[round_, client] = requests[-1]
             model = self.received[round_, client] = read(message.content["arrays"])
             arrays = record_of(**self.train(model, client, round_))
             metrics = MetricRecord({"num-examples": 1 + client})

@@ -373,7 +373,7 @@ def test_a_restart_may_precede_a_resume(is_new_wrapper, tmp_path):
     if is_new_wrapper:
         strategy = Compressed(strategy.inner)
     strategy.restart()
-    strategy.start(run.grid, record_of(**run.initial), 4, resume=copy)
+    strategy.start(run.grid, record_of(**run.models[2]), 4, resume=copy)
     assert run.list_rounds(restarts) == [3]
 
 

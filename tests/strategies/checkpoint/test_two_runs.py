@@ -94,7 +94,7 @@ def test_a_mistaken_start_leaves_the_earlier_run_its_work(over_grid, tmp_path):
 
     assert any(own.with_name(f"{own.name}.references").iterdir())
     run.warnings.clear()
-    run.run(5, resume=own)
+    run.run(2 if over_grid else 5, over_grid=over_grid, resume=own)
     assert not any("references" in line for line in run.warnings)
     assert [row["round"] for row in run.ledger.rounds()] == [1, 2, 3, 4, 5]
 

@@ -27,6 +27,10 @@ _NOT_REGISTERED = (
     "the server does not know this limit, as with registration=False, and may send "
     "whole models"
 )
+_CHANGED = (
+    "the node's limits have changed. A function for a limit must always return the "
+    "same size for a node"
+)
 
 #: A size, None for no limit, or a function that returns either for a node's Context.
 type LimitSetting = int | str | Callable[[Context], int | str | None] | None
@@ -105,7 +109,7 @@ class Limits(NamedTuple):
     def check_registered(self, upload: int, download: int) -> None:
         """Raise `SettingError` if the server has registered other limits than these."""
         if [*map(float, self)] != [upload, download]:  # requests round large numbers
-            raise SettingError(f"{Excess.UNKNOWN}: the node's limits have changed")
+            raise SettingError(f"{Excess.UNKNOWN}: {_CHANGED}")
 
     def log_round(self, round_: int, sizes: Limits, earlier: Limits) -> None:
         """Log a round's bytes, given those of a message and of the ones before it."""

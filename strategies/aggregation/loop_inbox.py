@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from flwr.app import Message
 
 from fl_lowrank.flower.lazy_record import build_unread_arrays
+from fl_lowrank.limits import Excess, read_excess
 
 from ..incoming.matching import (
     MatchedReply,
@@ -14,6 +15,7 @@ from ..incoming.matching import (
 )
 from ..incoming.replies import ParsedReply
 from .inbox import Inbox
+from .patience import Patience
 
 
 class LoopInbox(Inbox):
@@ -48,12 +50,24 @@ class LoopInbox(Inbox):
         failures = run_state.in_flight.record_training(failed, has_update=bool(trained))
         if failures:
             self.fall_back(failures)
+            self._end_if_limits_vary(failures, round_)
+        if trained:
+            run_state.budgets.refused.clear()
 
         evaluations = self.restore_evaluation_replies(evaluated)
         models = self._restore_training_replies(trained, round_)
         if matched:
             run_state.advice.warn_of_low_ratios(run_state.ledger, round_)
         return others + errors + evaluations + models + self.rejected
+
+    def _end_if_limits_vary(self, errors: Sequence[Message], round_: int) -> None:
+        """Raise `ProtocolError` if no registration ever shows the clients' limits."""
+        excesses = [read_excess(error.error.reason or "") for error in errors]
+        if all(excess and excess[0] is Excess.UNKNOWN for excess in excesses):
+            rounds = self.run_state.budgets.refused
+            rounds.add(round_)
+            patience = Patience(self.run_state.advice.who)
+            patience.record_outcome(usable=False, errors=errors, count=len(rounds))
 
     def _restore_training_replies(
         self, matched: Sequence[MatchedReply], round_: int
@@ -63,7 +77,7 @@ class LoopInbox(Inbox):
         begin = time.perf_counter()
         restored = []
         staged = []
-        last = None
+        parsed = []
         for answer in self.accept_replies(matched):
             message = answer.reconstruct_message()
             restored.append(message)
@@ -76,9 +90,10 @@ class LoopInbox(Inbox):
             self.record_for_noise(answer, message.content.array_records)
             # Otherwise the server would hold every model twice.
             answer.update = answer.exact = {}
-            last = answer
-        if last is not None:
-            run_state.recovery.record_success(round_, None, last.lossy_names)
+            parsed.append(answer)
+        if parsed:
+            run_state.recovery.record_success(round_, None, parsed[-1].lossy_names)
+            self.record_updated_arrays(parsed)
         if staged:  # in one call, because each call lists all clients' files
             run_state.feedback_state.apply_updates(staged, round_)
         if any(is_compressed(message) for _, message in matched):

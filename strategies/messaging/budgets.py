@@ -89,10 +89,14 @@ class Budgets:
     trained, deferred : int
         The last round in which any client was sent a model to train, and the last in
         which one had to sit out.
+    refused : set of int
+        The rounds since a loop's last update in which all of its clients had other
+        limits than they have registered.
     """
 
     trained: int = -1
     deferred: int = -1
+    refused: set[int] = field(default_factory=set)
     _budgets: dict[tuple[str, Direction], Budget] = field(default_factory=dict)
 
     def __iter__(self) -> Iterator[tuple[str, Direction, Budget]]:

@@ -47,7 +47,8 @@ class FirstArrays:
 
         Any other model may be meant for other clients, who must learn nothing about
         the first. It then keeps only the arrays that are exactly the last model's.
-        Unless the server ``may_amplify`` it, only the rounding of a mean is allowed.
+        Only the rounding of a mean is allowed, unless a known optimizer ``may_amplify``
+        it: within that tolerance, a group could test guesses about another's array.
         """
         if not self.has_begun:
             self.has_begun = True

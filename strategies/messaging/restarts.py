@@ -14,6 +14,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
+import numpy as np
+
 from fl_lowrank.downlink.precision import is_unrelated
 from fl_lowrank.downlink.target import Target
 from fl_lowrank.flower.model import Model
@@ -55,12 +57,14 @@ class RestartTracker:
     has_several : bool
         Whether the run has shown several models at a time, or in turns. An earlier
         model then restarts only the clients that have trained a later one.
-    exact : set of str
-        The arrays that all replies of the last round have sent without loss. They are
-        often recomputed, and so may take an earlier value without a restart.
+    updated : set of str, optional
+        The arrays of the last lossy updates; None until a reply has shown them. Others
+        may be data or be recomputed, and so take an earlier value without a restart.
     is_declared, was_declared : bool
         Whether the app has declared that its next model restarts the training, and
         whether such a model has ever been placed.
+    round : int
+        The round of the last model.
     """
 
     known: KnownModels = field(default_factory=KnownModels)
@@ -71,15 +75,15 @@ class RestartTracker:
     has_several: bool = False
     is_declared: bool = False
     was_declared: bool = False
-    exact: set[str] = field(default_factory=set)
+    updated: set[str] | None = None
+    round: int = 0
     _num_series: int = 1
-    _round: int = 0
     _places: dict[str, Place] = field(default_factory=dict)  # of that round's models
     _offers: dict[str, Place] = field(default_factory=dict)  # by client
 
     def is_placed(self, model: Model, round_: int) -> bool:
         """Return whether `place_model` has seen a model in this round."""
-        is_current = round_ == self._round and not self.is_declared
+        is_current = round_ == self.round and not self.is_declared
         return is_current and abbreviate_digest(model) in self._places
 
     def place_model(
@@ -96,14 +100,14 @@ class RestartTracker:
         ``client`` is its first recipient. A model that resembles the ``mean_reply``, or
         that ``is_refactored``, continues the training however far it has moved.
         """
-        if round_ != self._round or self.is_declared:
-            self._round, self._places, self._offers = round_, {}, {}
+        if round_ != self.round or self.is_declared:
+            self.round, self._places, self._offers = round_, {}, {}
             used = {self.latest.series, *(p.series for p in self.clients.values())}
             self.series = {i: x for i, x in self.series.items() if i in used}
         self.has_several |= bool(self._places)
         last = self._select_arrays(self.latest.series, target)
         moves = target.measure_moves(last)
-        position = self._find_position(target, moves)
+        position = self._find_position(target, last, moves)
 
         if self.is_declared:
             self.is_declared, self.was_declared = False, True
@@ -148,8 +152,13 @@ class RestartTracker:
         others = [x for x in self.series.pop(series, {}).items() if x[0] not in new]
         self.series[series] = dict(others[-_MAX_OTHER_ARRAYS:]) | new
 
-    def _find_position(self, target: Target, moves: Mapping[str, float]) -> int:
-        names = [name for name in target.lossy if name not in self.exact]
+    def _find_position(
+        self, target: Target, last: Projections, moves: Mapping[str, float]
+    ) -> int:
+        names = [n for n in target.lossy if self.updated is None or n in self.updated]
+        now = target.projections
+        if names and all(n in last and np.array_equal(now[n], last[n]) for n in names):
+            return self.latest.position  # whatever data comes with it
         changed = [name for name in names if moves.get(name) != 0.0]
         moves = {name: moves[name] for name in names if name in moves}
         if self.has_several:  # the others may be fixed heads, which return in turns
@@ -206,7 +215,8 @@ class RestartTracker:
             "several": self.has_several,
             "is_declared": self.is_declared,
             "was_declared": self.was_declared,
-            "exact": sorted(self.exact),
+            "updated": None if self.updated is None else sorted(self.updated),
+            "round": self.round,
             "num_series": self._num_series,
         }
 
@@ -222,7 +232,8 @@ class RestartTracker:
             stored["several"],
             stored["is_declared"],
             stored["was_declared"],
-            set(stored["exact"]),
+            None if stored["updated"] is None else set(stored["updated"]),
+            stored["round"],
             stored["num_series"],
         )
 

@@ -18,7 +18,7 @@ from flwr.app import Message
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.flower.internals import log
 from fl_lowrank.flower.node_wait import find_node_wait, trial_nodes
-from fl_lowrank.limits import read_excess
+from fl_lowrank.limits import Excess, read_excess
 
 from ..incoming.withheld import is_withheld_id
 from ..inner.noise import count_noise_clients
@@ -273,7 +273,9 @@ class Exclusions:
 
         A message that was not sent has not failed, and a refusal for a limit is
         progress: its client is excluded, registers again, or waits for the next round.
+        Only a limit that is not registered may change again and again.
         """
         if is_withheld_id(reply.metadata.reply_to_message_id):
             return False
-        return not (reply.has_error() and read_excess(reply.error.reason or ""))
+        excess = read_excess(reply.error.reason or "") if reply.has_error() else None
+        return excess is None or excess[0] is Excess.UNKNOWN

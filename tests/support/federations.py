@@ -59,6 +59,7 @@ class Federation:
     base: type = FedAvg
     options: dict[str, Any] = field(default_factory=dict)
     num_clients: int = 2
+    node_configs: list[dict[str, Any]] | None = None
     models: list[Arrays] = field(default_factory=list)
     received: dict[tuple[int, int], Arrays] = field(default_factory=dict)
     requests: dict[tuple[int, int], Request] = field(default_factory=dict)
@@ -84,7 +85,7 @@ class Federation:
             metrics = MetricRecord({"num-examples": 1, "loss": 1.0})
             return Message(RecordDict({"metrics": metrics}), reply_to=message)
 
-        self.grid = LoopbackGrid(app, self.num_clients)
+        self.grid = LoopbackGrid(app, self.num_clients, node_configs=self.node_configs)
         seen = record_requests(self.grid)
 
     def _build_strategy(self) -> Any:
@@ -111,10 +112,17 @@ class Federation:
         return Editing(**{"fraction_evaluate": 0.0} | self.options)
 
     def run(
-        self, num_rounds: int, *, over_grid: bool = False, **settings: Any
+        self,
+        num_rounds: int,
+        *,
+        over_grid: bool = False,
+        names_strategy: bool = False,
+        **settings: Any,
     ) -> Federation:
         """Train with `Compressed`, or with Flower's loop over a `CompressedGrid`."""
         strategy, grid = self._build_strategy(), self.grid
+        if names_strategy:
+            settings["strategy"] = strategy
         if over_grid:
             grid = wrapper = CompressedGrid(grid, seed=0, **settings)
         else:

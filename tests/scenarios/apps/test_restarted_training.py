@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from flwr.app import Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvgM
 
 from fl_lowrank.clients import CompressionMod
@@ -12,11 +12,18 @@ from fl_lowrank.feedback import named
 from fl_lowrank.feedback_state.client import RESTARTED
 from fl_lowrank.feedback_state.server import ServerFeedbackState
 from fl_lowrank.flower.model import Model
-from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.limits import UPLOAD_KEY
+from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.strategies.messaging.restarts import RestartTracker
 from fl_lowrank.tools.testing import Fault, LoopbackGrid, ScriptedFaults
 from tests.support.federations import Federation, draw, take_step
-from tests.support.small_runs import Overriding, app_of, logged, record_of
+from tests.support.small_runs import (
+    Overriding,
+    app_of,
+    logged,
+    record_of,
+    record_requests,
+)
 
 
 def restarts(request):
@@ -95,9 +102,17 @@ def take_turns(scale):
     return Federation(edit=edit, sample=lambda r: (1 - r % 2,), base=Overriding)
 
 
-def resend_model():
-    run = Federation(edit=lambda model, r, _: run.models[2] if r == 4 else model)
-    return run
+def send_data_in_turns(*, is_returned):
+    """The server adds one of two batches, which is larger than the weights."""
+
+    def train(model, client, round_):
+        data = {"data": model["data"]} if is_returned else {}
+        return take_step({"w": model["w"]}, client, round_) | data
+
+    def edit(model, round_, _):
+        return model | {"data": draw(9, round_ % 2, shape=(90, 64))}
+
+    return Federation(train=train, edit=edit)
 
 
 ORDINARY = {
@@ -113,14 +128,100 @@ ORDINARY = {
     "refactored": lambda: Federation(
         {"b": draw(0, shape=(400, 8)), "a": draw(1, shape=(8, 400))}, edit=refactor
     ),
-    "best model again": resend_model,
+    "data in turns": lambda: send_data_in_turns(is_returned=False),
+    "data in turns, which return": lambda: send_data_in_turns(is_returned=True),
 }
 
 
 @pytest.mark.parametrize("name", ORDINARY)
-@pytest.mark.quick_cases("unrelated models in turns", "sites load a file")
+@pytest.mark.quick_cases(
+    "unrelated models in turns", "sites load a file", "data in turns, which return"
+)
 def test_an_ordinary_run_keeps_its_residuals(name):
     run = ORDINARY[name]().run(6)
+    assert not any(map(restarts, run.requests.values()))
+
+
+def test_a_loop_that_sends_data_in_turns_keeps_its_residuals():
+    run = send_data_in_turns(is_returned=False).run(5, over_grid=True)
+    assert not any(map(restarts, run.requests.values()))
+
+
+def discard_round_3(secret=0.0, **options):
+    """Return a run whose round 3 trains on a secret, and whose round 4 ignores it."""
+
+    def train(model, client, round_):
+        step = draw(client, round_) + secret * draw(7) * (round_ == 3)
+        return {"w": model["w"] + (1e-2 if round_ <= 3 else 1e-5) * step}
+
+    def edit(model, round_, _):
+        return run.models[2] if round_ == 4 else model
+
+    run = Federation(train=train, edit=edit, **options)
+    return run
+
+
+@pytest.mark.parametrize("how", ["strategy", "grid", "resumed"])
+@pytest.mark.quick_cases("strategy")
+def test_a_discarded_round_does_not_arrive_later(how, tmp_path):
+    run, path = discard_round_3(5.0), None
+    if how == "resumed":
+        run.run(3, checkpoint=(path := tmp_path / "run.ckpt"))
+    run.run(5, over_grid=how == "grid", resume=path)
+    assert run.list_rounds(restarts) == [4]
+    # Rounds 4 and 5 each add a mean of two steps of 1e-5.
+    assert np.std(run.models[5]["w"] - run.models[2]["w"]) < 2e-5
+
+
+def test_a_discarded_round_costs_only_its_own_clients_their_residuals():
+    run = discard_round_3(sample=lambda r: {3: (0,), 4: (1,)}.get(r, (0, 1))).run(5)
+    assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[5], []]
+
+
+@pytest.mark.parametrize("uplink", ["topk(fraction=0.1)", "w: topk(k=99); *: auto"])
+@pytest.mark.quick_cases("topk(fraction=0.1)")
+def test_a_written_uplink_keeps_the_residual_of_a_discarded_round(uplink):
+    assert not discard_round_3().run(4, uplink=uplink).list_rounds(restarts)
+
+
+def test_a_limited_client_keeps_the_residual_of_a_discarded_round():
+    run = discard_round_3(node_configs=[{}, {UPLOAD_KEY: 2000}]).run(4)
+    assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[4], []]
+
+
+def test_a_round_without_updates_loses_no_residual():
+    def train(model, client, round_):
+        if round_ == 3:
+            raise ValueError("out of memory")
+        return take_step(model, client, round_)
+
+    run = Federation(train=train)
+    run.grid.raise_errors = False
+    assert not run.run(4).list_rounds(restarts)
+
+
+@pytest.mark.parametrize("names_rounds", [False, True])
+def test_two_exchanges_within_a_round_lose_no_residual(names_rounds):
+    nodes = LoopbackGrid(app_of(lambda model, c: take_step(model, c, 0)), 2)
+    grid, requests = CompressedGrid(nodes), record_requests(nodes)
+    model = record_of(w=draw(0))
+    for round_ in 1, 2, 3:
+        config = ConfigRecord({"server-round": round_} if names_rounds else {})
+        content = RecordDict({"arrays": model, "config": config})
+        for _ in range(2):
+            messages = [Message(content, node, "train") for node in nodes.node_ids]
+            first, _ = grid.send_and_receive(messages)
+        model = first.content["arrays"]
+    assert sum(request.applied != 0 for request in requests) == 10
+    assert not any(map(restarts, requests))
+
+
+@pytest.mark.ci
+def test_a_version_of_fedbuff_that_equals_the_last_loses_no_residual():
+    run = Federation()
+    inner = FedBuff(2, 2, server_learning_rate=0.0, fraction_evaluate=0.0)
+    Compressed(inner).start(run.grid, record_of(**run.initial), 3)
+    assert len(run.requests) >= 6
     assert not any(map(restarts, run.requests.values()))
 
 

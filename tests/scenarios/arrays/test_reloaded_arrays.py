@@ -24,11 +24,12 @@ def test_a_late_site_does_not_upload_its_backbone(base, stop, tmp_path):
     run = Federation(FIRST, train_head, base=base, num_clients=4)
     run.sample = lambda round_: (0, 1) if round_ < 3 else (1, 2, 3)
     path = tmp_path / "run.ckpt"
+    loop = {"over_grid": True, "names_strategy": base is FedAdam}
     if stop:
-        run.run(stop, over_grid=True, checkpoint=path)
+        run.run(stop, **loop, checkpoint=path)
         run.initial = run.models[-1]
         run.sample = lambda _: (1, 2, 3)
-    run.run(4, over_grid=True, resume=path if stop else None)
+    run.run(4, **loop, resume=path if stop else None)
     moved = run.models[-1]["backbone"] - FIRST["backbone"]
     assert 0.0 < np.linalg.norm(moved) < 2e-4 * np.linalg.norm(FIRST["backbone"])
     assert run.ledger.rounds()[-2]["bytes_up"] < 3 * FIRST["head"].nbytes
@@ -48,8 +49,11 @@ SIMILAR = FIRST | {"backbone": FIRST["backbone"] + 1e-5 * draw(2)}
         pytest.param((1,), SIMILAR, id="similar, later"),
     ],
 )
-@pytest.mark.quick_cases("same round, first")
-def test_no_site_gets_the_fingerprint_of_another_model(second, other, monkeypatch):
+@pytest.mark.parametrize("over_grid", [False, True], ids=["strategy", "loop"])
+@pytest.mark.quick_cases("strategy-same round, first", "loop-similar, later")
+def test_no_site_gets_the_fingerprint_of_another_model(
+    second, other, over_grid, monkeypatch
+):
     known, copies = {}, received_model.Copies
     originals = []
 
@@ -65,5 +69,6 @@ def test_no_site_gets_the_fingerprint_of_another_model(second, other, monkeypatc
         return other if client else model
 
     monkeypatch.setattr(received_model, "Copies", record_copies)
-    Federation(FIRST, train, edit, lambda r: (0,) if r == 1 else second).run(3)
+    run = Federation(FIRST, train, edit, lambda r: (0,) if r == 1 else second)
+    run.run(3, over_grid=over_grid)
     assert [FINGERPRINT in known[client] for client in (0, 1)] == [True, False]

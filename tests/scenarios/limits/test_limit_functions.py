@@ -1,8 +1,11 @@
 """A function of the Context gives single nodes of a simulation their limits."""
 
+from itertools import count
+
 import pytest
 from flwr.serverapp.strategy import FedAvg
 
+from fl_lowrank.errors import ProtocolError
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.strategies.nodes.simulated import MAX_ASKED_NODES
@@ -55,6 +58,23 @@ def test_a_failing_function_keeps_its_node_out(result, text):
     assert not fleet.sizes["down", 2]
     assert fleet.get_usage()["status"] == "excluded"
     assert text in fleet.get_usage()["reason"]
+
+
+@pytest.mark.parametrize("front_end", FRONT_ENDS)
+@pytest.mark.quick_cases("Compressed", "CompressedGrid")
+def test_a_function_that_varies_ends_the_run(front_end):
+    sizes = count(LIMIT)
+    fleet = Fleet({}, upload_limit=lambda _: next(sizes))
+    with pytest.raises(ProtocolError, match="must always return the same size"):
+        fleet.run(6, front_end, evaluates=False)
+
+
+@pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid"])
+@pytest.mark.quick_cases("CompressedGrid")
+def test_limits_that_change_now_and_then_end_no_run(front_end):
+    fleet = Fleet({}, upload_limit=lambda _: LIMIT + len(fleet.models) // 2)
+    fleet.run(7, front_end, evaluates=False)
+    assert [r for r in range(1, 8) if fleet.list_trainers(r)] == [1, 3, 5, 7]
 
 
 def test_a_large_simulation_knows_the_limit_from_the_first_round():

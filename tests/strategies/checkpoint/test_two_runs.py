@@ -104,7 +104,9 @@ def test_a_decentralized_run_ends_only_if_it_is_resumed(resumes, tmp_path):
     path = tmp_path / "run.ckpt"
 
     def train(**options):
-        strategy = Consensus(decentralised_runs.MIXING, checkpoint=path)
+        strategy = Consensus(
+            decentralised_runs.MIXING, checkpoint=path, evaluate_every=1
+        )
         grid = LoopbackGrid(decentralised_runs.App().app, decentralised_runs.NUM_NODES)
         strategy.start(grid, decentralised_runs.initial(), 3, **options)
 

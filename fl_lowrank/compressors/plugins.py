@@ -74,7 +74,7 @@ def register_module(name: str) -> None:
     SettingError
         If there are no compressors in it.
     """
-    if name.endswith(".py"):
+    if name.lower().endswith(".py"):
         from ..runtime.user_modules import import_file
 
         if not os.path.isfile(name):
@@ -109,7 +109,7 @@ def share_module(name: str) -> None:
         See `register_module`.
     """
     register_module(name)
-    if name.endswith(".py"):
+    if name.lower().endswith(".py"):
         _add_to_environment(MODULES, os.path.abspath(name).replace(",", "%2C"), ",")
         return
     top = name.partition(".")[0]

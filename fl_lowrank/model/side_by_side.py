@@ -6,8 +6,7 @@ delta, or decodes one client's reply.
 
 from collections.abc import Callable, Iterator, Sequence
 
-import psutil
-
+from ..runtime.memory import count_available_bytes
 from ..runtime.parallel import map_in_threads, use_serial_operators
 from ..wire.payloads import Layout, num_bytes
 from .shards import shard_bytes
@@ -34,7 +33,7 @@ def count_jobs_in_ram(layout: Layout) -> int:
         return 1
     largest = max(t.numel * t.dtype.itemsize for t in layout.values())
     shard = min(max(shard_bytes(), largest), size)
-    room = min(_MAX_RAM_BYTES, _RAM_FRACTION * psutil.virtual_memory().available)
+    room = min(_MAX_RAM_BYTES, _RAM_FRACTION * count_available_bytes())
     return int(room // (_MODELS_PER_JOB * size + _SHARDS_PER_JOB * shard))
 
 

@@ -6,6 +6,7 @@ import sys
 import traceback
 from contextlib import suppress
 from importlib import import_module, util
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from sysconfig import get_path
 from types import ModuleType
@@ -29,13 +30,13 @@ def import_file(path: Path) -> ModuleType:
         spec = util.find_spec(name)
     if spec and spec.origin and Path(spec.origin).resolve() == path:
         return import_module(name)
-    # Another module has the file's name.
+    # Another module has the file's name, or its suffix is not in lower case.
     name = f"source_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
-    spec = util.spec_from_file_location(name, path)
+    loader = SourceFileLoader(name, str(path))
+    spec = util.spec_from_file_location(name, path, loader=loader)
     assert spec is not None
-    assert spec.loader is not None
     module = sys.modules[name] = util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    loader.exec_module(module)
     return module
 
 

@@ -3,6 +3,7 @@
 import gzip
 import json
 import os
+import re
 import zlib
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,6 +15,14 @@ from numpy.typing import NDArray
 from ..errors import SimulationError
 
 _GZIP = b"\x1f\x8b"
+#: A spreadsheet's error, such as #DIV/0!, #NAME? or #N/A. Excel translates these.
+ERROR_CELL = re.compile(r"#[^\s#,;]+[!?]|#n[adv]\b|#[^\W\d]/[^\W\d]\b", re.IGNORECASE)
+
+
+def strip_comment(line: str) -> str:
+    """Remove what follows a #, unless that begins a spreadsheet's error."""
+    content = line.partition("#")[0]
+    return line if ERROR_CELL.match(line, len(content)) else content
 
 
 def find_files(folder: Path, names: Iterable[str]) -> list[Path]:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import SimulationError
-from .reading import read_lines
+from .reading import read_lines, strip_comment
 
 # A value with a decimal comma, such as 0,5. In 1,234 the comma could be a thousands
 # separator, so that form does not count.
@@ -54,8 +54,7 @@ def read_samples(path: Path) -> Samples:
 
     Numbers may have decimal commas.
     """
-    # What follows a # is a comment.
-    lines = [line.partition("#")[0].strip() for line in read_lines(path)]
+    lines = [strip_comment(line).strip() for line in read_lines(path)]
     rows = [row for row, line in enumerate(lines, 1) if line]
     if not rows:
         raise SimulationError(f"{path} has no rows.")
@@ -94,6 +93,7 @@ def _parse(text: bytes) -> tuple[Any, Any]:
     # Imported here, because the other datasets do not need it.
     from sklearn.datasets import load_svmlight_file
 
+    text = text.replace(b"#", b"?")  # or it would take an error cell for a comment
     return load_svmlight_file(io.BytesIO(text), zero_based=True)
 
 

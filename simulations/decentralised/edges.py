@@ -9,7 +9,7 @@ from pathlib import Path
 from fl_lowrank.errors import SettingError
 from fl_lowrank.parsing.characters import normalize_characters
 
-from ..data.reading import read_lines
+from ..data.reading import ERROR_CELL, read_lines, strip_comment
 
 type Edge = tuple[int, int]
 
@@ -36,9 +36,9 @@ def read_edges(text: str) -> list[Edge]:
     rows = [
         (number, row)
         for number, line in enumerate(lines, 1)
-        if (row := normalize_characters(line).partition("#")[0].strip(" \t,;"))
+        if (row := strip_comment(normalize_characters(line)).strip(" \t,;"))
     ]
-    if is_file and rows and not _NUMBER.search(rows[0][1]):
+    if is_file and rows and _is_header(rows[0][1]):
         header = lines[rows.pop(0)[0] - 1].lstrip("\"' ")
         if _SEPARATOR.match(header):
             rows = [(i, _SEPARATOR.split(row, maxsplit=1)[-1]) for i, row in rows]
@@ -62,6 +62,10 @@ def read_edges(text: str) -> list[Edge]:
         msg = "vertices must be numbered from 0, but vertex 0 has no edge"
         raise SettingError(msg)
     return found
+
+
+def _is_header(row: str) -> bool:
+    return not (_NUMBER.search(row) or ERROR_CELL.search(row))
 
 
 def _split(row: str) -> Iterable[list[str]]:

@@ -168,6 +168,8 @@ def test_invalid_libsvm_files_are_reported_with_the_row(libsvm: Path) -> None:
         "1;6:1;8:1": "row 14: .*found '1;6:1;8:1'",
         "1 6:1 113:1": "row 14: expected 112 columns, found column 113, counted from 1",
         "1 0:1 112:1": "row 14: expected 112 columns, found column 112, counted from 0",
+        "#N/A 6:1": "row 14: .*found '#N/A'",
+        "1 6:1 #REF!": "row 14: .*found '#REF!'",
         "<html>": "row 14: .*found '<html>'",
     }.items():
         text = f"{good}\n{bad}\n{good}".encode()  # after an empty row

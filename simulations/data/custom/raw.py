@@ -66,9 +66,10 @@ class RamBudget:
     """Counts the RAM for a dataset's arrays before they are read."""
 
     def __init__(self) -> None:
-        import psutil  # `require_packages` has not run when this module is imported
+        # That needs psutil, and `require_packages` has not run when this is imported.
+        from fl_lowrank.runtime.memory import count_available_bytes
 
-        self._available = psutil.virtual_memory().available
+        self._available = count_available_bytes()
         self._needed = 0
 
     def reserve(

@@ -81,6 +81,16 @@ def test_the_compressor_of_the_page_keeps_the_contract() -> None:
     checks.check_all(module().Peaks())
 
 
+def test_a_file_may_have_its_suffix_in_upper_case(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    (path := tmp_path / "MINE.PY").write_text(MODULE)
+    plugins.share_module(str(path))
+    assert str(fll.parse("peaks()")) == "peaks()"
+    assert plugins.list_shared_modules() == [str(path)]
+
+
 @pytest.mark.usefixtures("installed")
 def test_an_installed_package_needs_nothing_else() -> None:
     found = fll.parse("topk(k=9) >> natural()")

@@ -367,6 +367,10 @@ def test_edge_files_are_read_in_common_formats(lines: str, tmp_path: Path) -> No
         ("a b\nb c", "row 2: expected the numbers of two vertices, found 'b c'"),
         ("0 1\n\n1", "row 3: expected the numbers of two vertices, found '1'"),
         ("0 1 3\n1 2\n2 3", "row 2: expected 3 numbers as in the rows before"),
+        ("0,1\n#N/A,2\n2,0", "row 2: expected the numbers of two .* '#N/A,2'"),
+        ("0,1\n#DIV/0!,2", "row 2: expected the numbers of two"),
+        ("#REF!;#REF!\n0;1", "row 1: expected the numbers of two"),
+        ("0,1 #names\n#NV,2", "row 2: expected the numbers of two"),
         ("0 1\n1 x" + 10_000 * "y", r"row 2: .{,200}; examples"),
     ],
 )

@@ -13,12 +13,12 @@ from collections import Counter
 
 import numpy as np
 
+from ...reading import ERROR_CELL
 from ..raw import Array
 from .cells import BLANKS, JOINER, Column
 
-#: Besides these, `float` reads NaN and infinity. Excel translates its errors, such as
-#: #DIV/0!, #NAME? and #N/A.
-_MISSING = re.compile(r"[?\-\u2013\u2014]?|n/?a|null|none|#\S+[!?]|#n/?[adv]", re.I)
+#: Besides these, `float` reads NaN and infinity.
+_MISSING = re.compile(rf"[?\-\u2013\u2014]?|n/?a|null|none|{ERROR_CELL.pattern}", re.I)
 _CURRENCY = r"[A-Z]{0,2}\$|[£¥\u20a0-\u20bf]"
 _NUMBER = re.compile(
     rf"""

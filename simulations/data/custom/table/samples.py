@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
+
+from fl_lowrank.runtime.memory import count_available_bytes
 
 from ....errors import SimulationError
 from ..raw import FLOAT32_BYTES, Array, Split
@@ -45,7 +46,7 @@ class Table:
 
 def read_table(path: Path, label_name: str = "") -> Table:
     """Read a table, whose labels are in the named column or in one of the usual."""
-    max_bytes = psutil.virtual_memory().available // 2
+    max_bytes = count_available_bytes() // 2
     _check_size("the file takes", path.stat().st_size, max_bytes)
     label_names = (fold_text(label_name),) if label_name else LABEL_NAMES
     sheet = read_sheet(path, label_names)
@@ -63,7 +64,7 @@ def read_table(path: Path, label_name: str = "") -> Table:
 @contextmanager
 def explain_memory_errors(path: Path) -> Iterator[None]:
     """Give advice if a table within the limits still exhausts the RAM."""
-    size, free = path.stat().st_size, psutil.virtual_memory().available
+    size, free = path.stat().st_size, count_available_bytes()
     try:
         yield
     except MemoryError as error:

@@ -22,14 +22,20 @@ _DESCRIPTION = (
 #: The heading of each column with bytes, by its key.
 _SIZES = {
     "bytes_up": "Up",
+    "socket_up": "Network",
     "largest_up": "Largest",
     "upload_limit": "Limit",
     "bytes_down": "Down",
+    "socket_down": "Network",
     "largest_down": "Largest",
     "download_limit": "Limit",
     "exempt_down": "Exempt",
 }
-_LEGEND = "Largest and Limit are per round, and do not cover whole models."
+_LEGEND = (
+    "Up and Down count arrays. Network estimates them with Flower's overhead in a "
+    "deployment, without the polling of an idle node.\n"
+    "Largest and Limit are per round, and do not cover whole models."
+)
 
 
 def format_usage(rows: Sequence[dict[str, Any]]) -> str:

@@ -153,8 +153,6 @@ class Usage:
             own.socket += early.socket
             if own.limit:
                 own.exempt += early.total
-            else:
-                own.largest = max(own.largest, early.largest, early.latest)
 
     def list_clients(self) -> list[str]:
         """Return the client keys, in the order of their first messages."""

@@ -370,8 +370,18 @@ class LimitGuard:
         self.state.advice.warn_once(_NOT_SENT, reason, kind=direction + cause)
         return reason
 
-    def record_message(self, entry: Entry, allowance: Allowance | None) -> None:
-        """Exempt a message that has been counted, or charge its envelope too."""
+    def record_message(
+        self,
+        entry: Entry,
+        pending: PendingRequest,
+        allowance: Allowance | None = None,
+        *,
+        restarts: bool = False,
+    ) -> None:
+        """Exempt a message that has been counted, or charge its envelope too.
+
+        A message that ``restarts`` the training holds all trained arrays whole.
+        """
         state = self.state
         budget = state.budgets.get(entry.client, "down")
         if allowance is not None and entry.size_bytes > allowance.room:
@@ -381,7 +391,8 @@ class LimitGuard:
             return
         if allowance is not None:
             budget.spent += allowance.envelope
-        if state.downlink.has_sent_whole_model(entry.client):
+        is_whole = restarts or pending.bypass in _PASSING
+        if is_whole or state.downlink.has_sent_whole_model(entry.client):
             state.ledger.by_client.record_whole_model(entry, is_exempt=False)
 
     def record_reply(self, pending: PendingRequest, entry: Entry) -> None:
@@ -395,6 +406,8 @@ class LimitGuard:
                 self._exempt(entry)
             else:
                 state.ledger.by_client.record_whole_model(entry, is_exempt=False)
+        elif pending.bypass in _PASSING:
+            state.ledger.by_client.record_whole_model(entry, is_exempt=False)
 
     def record_update(self, pending: PendingRequest, reply: Reply) -> None:
         """Record what its upload limit has done to an accepted update."""

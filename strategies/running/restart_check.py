@@ -13,7 +13,7 @@ from fl_lowrank.errors import SettingError
 from fl_lowrank.flower.conversions import is_same, snapshot
 
 _ABANDONED = (
-    "Compressed: expected the initial model after restart(), found that the resumed run "
+    "Compressed: expected the initial model after restart(), found that the resume "
     "would continue from the checkpoint's model, with all that it has learned. Either "
     "start a new run from the clean model, without resume=, or call restart() and "
     "resume from an older checkpoint, with that checkpoint's model as the initial one"

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 import sys
 import time
 from functools import partial
@@ -18,6 +19,7 @@ from fl_lowrank.flower.compatibility import warn_missing
 from fl_lowrank.flower.private_names import LOOP_MODULE, SAMPLE_NODES
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
 from fl_lowrank.strategies import FedBuff
+from fl_lowrank.strategies.reporting.formatting import format_size
 from tests.support.clock import Clock
 from tests.support.limited_fleet import (
     FRONT_ENDS,
@@ -312,6 +314,13 @@ def test_the_command_prints_the_usage_of_a_running_job(tmp_path, capsys):
     assert first.split()[:4] == ["partition-0", "unlimited", "2", "2"]
     assert last.split()[:4] == ["partition-2", "excluded", "1", "0"]
     assert "sufficient limit" in notes[-1]
+    assert main(["usage", str(path)]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    heading, first = (re.split("  +", line) for line in lines[:2])
+    row = next(row for row in ledger.usage() if row["client"] == "partition-0")
+    for name in "Up", "Down":
+        column, key = heading.index(name) + 1, f"socket_{name.lower()}"
+        assert (heading[column], first[column]) == ("Network", format_size(row[key]))
     assert main(["usage", str(path), "--json"]) == 0
     expected = sorted(ledger.usage(), key=lambda row: row["client"])
     assert json.loads(capsys.readouterr().out) == expected

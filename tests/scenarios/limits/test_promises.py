@@ -8,7 +8,10 @@ from fl_lowrank.clients.limits import Limits
 from fl_lowrank.downlink.store import MAX_BYTES_VARIABLE, ReferenceStore
 from fl_lowrank.errors import ProtocolError, SettingError
 from fl_lowrank.limits import DOWNLOAD_KEY, UPLOAD_KEY
-from fl_lowrank.tools.testing import LOST, Fault, ScriptedFaults
+from fl_lowrank.strategies import CompressedGrid
+from fl_lowrank.tools.testing import LOST, Fault, ScriptedFaults, late
+from tests.support import fleet as fleets
+from tests.support.federations import Federation, draw, take_step
 from tests.support.limited_fleet import FRONT_ENDS, LIMIT, Fleet, to_record
 from tests.support.small_runs import run_state_of
 
@@ -150,3 +153,35 @@ def test_the_largest_round_omits_the_first_model_of_every_client():
     for row in fleet.run(3, evaluates=False).usage():
         _, *later = fleet.sizes["down", int(row["client"][-1])]
         assert row["largest_down"] == max(size for _, size in later)
+
+
+def test_the_largest_round_omits_the_trained_arrays_that_follow_a_restart():
+    def train(model, client, round_):
+        return model | take_step({"w": model["w"]}, client, round_)
+
+    def restart(model, round_, client):
+        if (round_, client) == (3, 0):
+            run.wrapper.restart()
+        return model
+
+    initial = {"w": draw(0, shape=(300, 300)), "frozen": draw(1)}
+    run = Federation(initial, train, restart)
+    run.run(4)
+    sizes = {x.round: x.size_bytes for x in run.ledger.entries if x.direction == "down"}
+    deltas = max(sizes[2], sizes[4])
+    assert [row["largest_down"] for row in run.ledger.usage()] == [deltas] * 2
+    assert deltas < sizes[3]
+
+
+def test_the_largest_round_omits_the_models_of_a_node_that_is_still_registering():
+    nodes = fleets.Fleet()
+    nodes.faults = ScriptedFaults({(1, 2): Fault(reply=late(2))})
+    grid = CompressedGrid(nodes)
+    for round_ in range(1, 5):
+        messages = fleets.create_messages(nodes.node_ids, round_)
+        grid.pull_messages(grid.push_messages(messages))
+    whole = fleets.WEIGHTS.nbytes
+    assert max(entry.size_bytes for entry in grid.ledger.entries) >= whole
+    rows = grid.ledger.usage()
+    assert len(rows) == 3
+    assert max(max(row["largest_up"], row["largest_down"]) for row in rows) < whole / 2

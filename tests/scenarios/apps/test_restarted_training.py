@@ -189,13 +189,17 @@ def test_a_limited_client_keeps_the_residual_of_a_discarded_round():
     assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[4], []]
 
 
-def test_a_round_without_updates_loses_no_residual():
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_round_without_updates_loses_no_residual(fails):
     def train(model, client, round_):
-        if round_ == 3:
+        if round_ == 3 and fails:
             raise ValueError("out of memory")
-        return take_step(model, client, round_)
+        return model if round_ == 3 else take_step(model, client, round_)
 
-    run = Federation(train=train)
+    def edit(model, round_, _):
+        return run.models[2] if round_ == 4 else model
+
+    run = Federation(train=train, edit=edit, base=Overriding)
     run.grid.raise_errors = False
     assert not run.run(4).list_rounds(restarts)
 

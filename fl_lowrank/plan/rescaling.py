@@ -12,8 +12,8 @@ from .findings import Finding, Findings
 from .relations import Sample, Samples
 from .rules import Reason
 
-#: The squared cosine from which an array is parallel: without other evidence, and with.
-_PARALLEL, _NEARLY_PARALLEL = 0.9, 0.5
+#: The squared cosine from which an array is parallel, and from which it stays so.
+_PARALLEL, _STILL_PARALLEL = 0.9, 0.5
 #: Training may explain a factor between this one and its inverse.
 _MAX_DRIFT = 1.25
 #: Training takes back a part of the model's move, and rescaled weights keep this share.
@@ -34,11 +34,13 @@ def is_rescaled(
         factor, cosine = _fit_line(old.entries, new.entries)
         if not factor > 0.0 or 1.0 / _MAX_DRIFT < factor < _MAX_DRIFT:
             continue
-        if not last:
+        if was_rescaled:
+            count += new.size * (cosine > _STILL_PARALLEL)
+        elif not last:
             count += new.size * (trusts_first and cosine > _PARALLEL)
-        elif cosine > _NEARLY_PARALLEL:
+        elif cosine > _PARALLEL and factor < 1.0:  # a model may grow from zeros
             slope = _measure_following(old, new, last.get(name))
-            count += new.size * (was_rescaled or slope > _MIN_FOLLOWING * factor)
+            count += new.size * (slope > _MIN_FOLLOWING * factor)
     return 2 * count > sum(sample.size for sample in returned.values())
 
 

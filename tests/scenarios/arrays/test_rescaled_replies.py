@@ -80,6 +80,11 @@ def test_rescaled_weights_are_found_after_a_start_from_zeros():
     assert find_rescaled(run.run(3))["bytes_dense"] == 2 * 4 * OPTIMUM.nbytes
 
 
+def test_weights_that_grow_from_zeros_stay_compressed():
+    run = Federation({"w": 0 * OPTIMUM}, lambda m, *_: {"w": train_alone(m["w"], 1)})
+    assert find_rescaled(run.run(3, over_grid=True)) is None
+
+
 def test_deltas_that_are_parallel_to_their_sum_stay_compressed():
     run = Federation({"w": 0 * OPTIMUM}, return_deltas, base=AddingDeltas).run(6)
     assert find_rescaled(run) is None

@@ -266,14 +266,16 @@ class Decentralised(Clocked):
         self._patience = self._new_patience()
         progress = TrainingProgress(initial_arrays)
         path = values.parse_path(resume)
-        stored = path and read_for_resume(self.name, path, "room")
+        stored = read_for_resume(self.name, path, "room") if path else None
         if path and stored:
             resumed = resume_relay(self.name, path, stored, relay, initial_arrays)
             exchange.ledger, progress, clock = resumed
             self.restore_clock(clock)
         is_saved = self.checkpoint is not None or path is not None
         remove_with(relay.run_id, unwrap_grid(grid), None if is_saved else relay)
-        file = self.checkpoint and CheckpointFile(self.name, self.checkpoint, stored)
+        file = None
+        if self.checkpoint:
+            file = CheckpointFile(self.name, self.checkpoint, stored)
 
         is_resumed = bool(stored)
         del stored  # it holds a copy of each node's model

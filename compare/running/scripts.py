@@ -52,7 +52,7 @@ class Scripts:
 def is_script(app: str) -> bool:
     """Return whether a text names a script, or a module as in ``"-m app.main"``."""
     is_folder = Path(app).expanduser().is_dir()
-    return not is_folder and (app.endswith(".py") or app.startswith("-m "))
+    return not is_folder and (app.lower().endswith(".py") or app.startswith("-m "))
 
 
 def read_scripts(
@@ -95,7 +95,7 @@ def _parse_command(text: str, places: Sequence[Path]) -> Command:
     match words:
         case ["-m", module, *arguments]:
             return Command(module, arguments)
-        case [script, *arguments] if script.endswith(".py"):
+        case [script, *arguments] if script.lower().endswith(".py"):
             return Command(_find_script(script, places), arguments)
     raise SettingError(
         f"{problem}; no shell runs it, so begin with a Python script or -m"

@@ -55,12 +55,13 @@ def import_modules(request: Request) -> None:
 
 def _name_module(module: str) -> str:
     """Return the same name for ``mine``, ``mine.py`` and ``folder/mine.py``."""
-    return os.path.basename(module).removesuffix(".py")
+    name = os.path.basename(module)
+    return name[:-3] if name.lower().endswith(".py") else name
 
 
 def _exists(module: str, start_folder: str) -> bool:
     """Return whether a file, or a module's top package, exists; run none of it."""
-    if module.endswith(".py"):
+    if module.lower().endswith(".py"):
         return Path(start_folder, module).is_file()
     _extend_path(start_folder)
     return find_spec(module.partition(".")[0]) is not None

@@ -170,4 +170,5 @@ def test_every_array_rule_has_a_sample() -> None:
     rules = list(Reason)
     array_rules = rules[: rules.index(Reason.DEFAULT) + 1]
     # No generated server appends arrays to its model; tests/legacy/test_arrays.py does.
-    assert {*APPS_BY_RULE, "huge", "appended"} == set(map(str, array_rules))
+    # None adds replies up; tests/scenarios/arrays/test_rescaled_replies.py does.
+    assert {*APPS_BY_RULE, "huge", "appended", "rescaled"} == set(map(str, array_rules))

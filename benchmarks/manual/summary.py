@@ -247,7 +247,8 @@ def summarize_typical_saving(results: Mapping[str, Results]) -> str:
         "fl-lowrank compresses federated learning with [Flower](https://flower.ai). "
         f"Neural networks {_link('typically', 'summary')} train with "
         f"**{_format_range(ratios, '.0f', TIMES)} "
-        f"less traffic**, within {MAX_POINTS_LOST} percentage "
+        "less traffic** (without Flower's overhead), "
+        f"within {MAX_POINTS_LOST} percentage "
         "points of their uncompressed accuracy. "
         f"{_link('Some apps lose more', _LOSSES)}.\n"
     )
@@ -267,8 +268,9 @@ def summarize_round_times(results: Mapping[str, Results]) -> str:
     later, *_ = read_round(compressed=True)
     return (
         f"At {mbit} Mbit/s with TLS, plain Flower needs a smaller chunk size to "
-        f"finish a {_link('deployed round', 'slow-links')} of ResNet-18. In one run, "
-        f"its first round then took **{plain:.0f} s, and ours {first:.0f} s** (later "
+        f"finish a {_link('deployed round', 'slow-links')} of ResNet-18. "
+        "With two clients, "
+        f"one first round then took **{plain:.0f} s, and ours {first:.0f} s** (later "
         f"rounds {later:.0f} s). On fast links, small models take longer.\n"
     )
 

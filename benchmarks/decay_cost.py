@@ -6,7 +6,6 @@ To see the RAM without factors, repeat the command with ``--decay 0``.
 """
 
 import argparse
-import resource
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,6 +19,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
+from benchmarks.tools.peak_memory import measure_peak_bytes
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed
@@ -101,7 +101,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print(
         f"{whole:.2f} s of CPU time per round, {own / whole:.1%} of it for factors; "
         f"{(last['bytes_up'] + last['bytes_down']) / 1e3:.0f} kB in the last round; "
-        f"peak RAM {resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3:.0f} MB"
+        f"peak RAM {measure_peak_bytes() / 1e6:.0f} MB"
     )
 
 

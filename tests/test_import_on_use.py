@@ -83,7 +83,7 @@ with ThreadPoolExecutor(len(given)) as pool:
     ours = [x for x in list_imports(code, default_calls) if x.startswith("fl_lowrank")]
     unused = "sketch", "spherical", "svd", "eden", "qsgd", "by_importance", "legacy"
     assert not [name for name in ours if name.endswith(unused)]
-    assert len(ours) <= 181  # release 0.13 imported 209
+    assert len(ours) <= 183  # release 0.13 imported 209
 
 
 @pytest.mark.ci

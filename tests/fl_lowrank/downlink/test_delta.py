@@ -30,10 +30,10 @@ def test_a_change_takes_one_new_array_and_leaves_the_reference(name):
     )
     assert (
         x.nbytes
-        <= measure_peak(lambda: add_change(reference, name, x))
+        <= measure_peak(lambda: add_change(reference, name, x, {name: 0.5}))
         < 1.5 * x.nbytes
     )
-    assert (add_change(reference, name, x) == 2.0).all()
+    assert (add_change(reference, name, x, {}) == 2.0).all()
     assert (reference[name] == 1.0).all()
 
 

@@ -85,6 +85,15 @@ def test_weights_that_grow_from_zeros_stay_compressed():
     assert find_rescaled(run.run(3, over_grid=True)) is None
 
 
+@pytest.mark.parametrize(("share", "is_exact"), [(0.5, False), (0.1, True)])
+def test_a_written_compressor_is_overruled_only_for_apparent_deltas(share, is_exact):
+    def train(model, client, round_):
+        return {"w": share * train_alone(model["w"], 1)}
+
+    run = Federation(train=train, base=Adding).run(2, uplink="topk(fraction=0.1)")
+    assert (find_rescaled(run) is not None) == is_exact
+
+
 def test_deltas_that_are_parallel_to_their_sum_stay_compressed():
     run = Federation({"w": 0 * OPTIMUM}, return_deltas, base=AddingDeltas).run(6)
     assert find_rescaled(run) is None

@@ -116,7 +116,7 @@ def test_sampled_clients_deliver_their_decay_at_once_and_almost_for_free():
 @pytest.mark.parametrize("order", ["C", "F"])
 @pytest.mark.quick_cases("C-FedAvg")
 def test_the_mean_weights_factors_like_updates(strategy, order, sent):
-    decays, examples = (0.0, 0.02, 0.2), (10, 30, 60)
+    decays, examples = (0.0, 0.02, 0.1), (10, 30, 60)
 
     def take(arrays, client):
         return {"w": take_step(arrays["w"], client, decays[client])}

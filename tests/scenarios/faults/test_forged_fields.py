@@ -108,6 +108,7 @@ MANIFEST_FIELDS = {
     "resized": st.dictionaries(NAMES, LAYOUTS, max_size=2),
     "scales": st.lists(st.floats(0.0, 1.0) | FLOAT32, max_size=3).map(tuple),
     "widened": NAME_SETS,
+    "decays": st.lists(st.floats(-0.5, 1.5), max_size=3).map(tuple),
 }
 SHARED_FIELDS = {
     "run_id": st.binary(min_size=16, max_size=16),

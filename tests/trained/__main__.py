@@ -68,7 +68,7 @@ def score_commit(commit: str) -> dict[str, Score]:
         if subprocess.run(git, cwd=ROOT).returncode:
             sys.exit(2)  # git has printed the reason
         shutil.unpack_archive(archive, folder)
-        if not Path(folder, "compare", "pairing.py").exists():
+        if not any(Path(folder, "compare").rglob("pairing.py")):
             sys.exit(f"expected release 0.9 or a later commit, found {commit}")
         shutil.copytree(ROOT / "tests", Path(folder, "tests"))
         output = subprocess.check_output(

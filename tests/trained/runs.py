@@ -16,11 +16,15 @@ from flwr.server import strategy as legacy
 from flwr.serverapp import strategy as flower
 
 from fl_lowrank.clients import CompressedClient
-from fl_lowrank.compare.running.pairing import Pairing
 from tests.support.legacy_runs import proxies_of
 from tests.trained.apps import FORMS, App
 from tests.trained.methods import Shared
 from tests.trained.tasks import Model, prepare_task
+
+try:
+    from fl_lowrank.compare.running.pairing import Pairing
+except ModuleNotFoundError:  # ``--against`` runs this file on releases up to 0.25
+    from fl_lowrank.compare.pairing import Pairing
 
 _OPTIONS = {"FedAvg": {}, "FedAvgM": {"server_momentum": 0.5}}
 

@@ -7,7 +7,7 @@ from statistics import fmean
 from fl_lowrank.compare.intervals import compute_standard_error
 from simulations.experiments.tradeoff import BASELINE, SIZES, TRADEOFF
 from simulations.report.task_line import describe_task
-from simulations.report.tradeoff import Baseline, Point, draw_tradeoff
+from simulations.report.tradeoff import Baseline, Point, TradeoffPanel, draw_tradeoff
 
 from .picture import DIGEST_KEY, compute_digest
 from .policy import Setup
@@ -75,7 +75,7 @@ def draw_families(results: Results, path: Path) -> None:
     run = TRADEOFF.runs({}, None)[0]
     task = describe_task(run.settings.to_run_config(), run.num_clients, _SEEDS)
     metadata = {DIGEST_KEY: compute_digest(results, "accuracy", "up")}
-    draw_tradeoff([path], lines, baseline, task, metadata)
+    draw_tradeoff([path], [TradeoffPanel(lines, baseline)], task, metadata)
 
 
 SIMULATED_TRADEOFF = Benchmark(

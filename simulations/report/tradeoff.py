@@ -16,7 +16,6 @@ from fl_lowrank.compare.paper.facets import describe_sweep
 from fl_lowrank.compare.paper.figure_text import make_literal, write_legend, write_task
 
 from ..experiments.tradeoff import BASELINE, PRESETS
-from ..storage.results import folder_name
 from .colors import choose_colors, is_tradeoff, place_row
 from .differences import find_baseline, subtract_baseline
 from .summary import METRIC_NAMES, Summary, choose_metrics, describe_average
@@ -57,10 +56,18 @@ class Baseline(NamedTuple):
         )
 
 
+class TradeoffPanel(NamedTuple):
+    """The line of each family, and their baseline, for one value of a sweep."""
+
+    lines: Mapping[str, Sequence[Point]]
+    baseline: Baseline
+    title: str = ""
+
+
 def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
     """Draw the rows of ``tradeoff`` as PNG and PDF, if there are any; return the files.
 
-    Each value of a repeated flag, as in the row "default, lr=0.1", gets its own figure.
+    Each value of a repeated flag, as in the row "default, lr=0.1", gets its own panel.
     """
     groups: dict[str, list[Summary]] = {}
     if not is_tradeoff(summaries):
@@ -70,24 +77,27 @@ def write_tradeoff(root: Path, summaries: Sequence[Summary]) -> list[Path]:
         if place := place_row(summary):
             groups.setdefault(describe_sweep(summary.facets.sweep), []).append(summary)
             colors[summary.own_names.get(place[0], place[0])] = by_row[summary.name]
-    written: list[Path] = []
-    for number, (variant, rows) in enumerate(groups.items(), 1):
-        metric = choose_metrics(rows)[-1]
+    if not groups:
+        return []
+    drawn = [row for rows in groups.values() for row in rows]
+    metric, panels = choose_metrics(drawn)[-1], list[TradeoffPanel]()
+    for variant, rows in groups.items():
         lines = _collect_lines(rows, summaries, metric)
         baseline = find_baseline(rows[0], summaries)
         if baseline is None or set(lines) <= {PRESETS}:  # another experiment
             continue
-        stem = f"tradeoff-{number}-{folder_name(variant)}" if variant else "tradeoff"
-        paths = [root / f"{stem}.png", root / f"{stem}.pdf"]
         value = float(baseline.read_results(metric).mean())
         name = baseline.name if baseline.renamed_from else BASELINE
         plain = Baseline(baseline.bytes_up / 1e6, value, metric, name)
-        task = f"{describe_rows(rows)}\n{variant}".strip()
-        if average := describe_average(rows, metric):
-            task += f"\n{METRIC_NAMES[metric]}: {average}"
-        draw_tradeoff(paths, lines, plain, task, colors=colors)
-        written += paths
-    return written
+        panels.append(TradeoffPanel(lines, plain, variant))
+    if not panels:
+        return []
+    task = describe_rows(drawn)
+    if average := describe_average(drawn, metric):
+        task += f"\n{METRIC_NAMES[metric]}: {average}"
+    paths = [root / "tradeoff.png", root / "tradeoff.pdf"]
+    draw_tradeoff(paths, panels, task, colors=colors)
+    return paths
 
 
 def _collect_lines(
@@ -106,20 +116,39 @@ def _collect_lines(
 
 def draw_tradeoff(
     paths: Sequence[Path],
-    lines: Mapping[str, Sequence[Point]],
-    baseline: Baseline,
+    panels: Sequence[TradeoffPanel],
     task: str,
     metadata: Mapping[str, str] | None = None,
     colors: Mapping[str, str] | None = None,
 ) -> None:
     """Draw one line per family, and save the figure in the format of each path."""
-    figure, (axes,) = new_figure(1, 1, (8.4, 4.8))
+    figure, all_axes = new_figure(len(panels), 1, (8.4, 4.8))
+    families = list(dict.fromkeys(name for panel in panels for name in panel.lines))
+    styles = choose_styles(families, colors or {PRESETS: DEFAULT_COLOR})
+    legend: dict[object, Line2D] = {}
+    for axes, panel in zip(all_axes, panels, strict=True):
+        legend |= {x.get_label(): x for x in _draw_panel(axes, panel, styles)}
+    write_task(figure, task)
+    write_legend(figure, list(legend.values()))
+    figure.draw_without_rendering()  # fixes the layout, on which the labels depend
+    for axes, (lines, *_) in zip(all_axes, panels, strict=True):
+        _label_points(axes, [(p, styles[f]["color"]) for f in lines for p in lines[f]])
+    for path in paths:
+        save_figure(figure, path, dpi=200, metadata=metadata)
+
+
+def _draw_panel(
+    axes: Axes, panel: TradeoffPanel, styles: Mapping[str, Mapping[str, Any]]
+) -> list[Line2D]:
+    """Draw a panel without the labels of its points; return its lines."""
+    lines, baseline, title = panel
+    if title:  # each panel has another baseline
+        make_literal(axes.set_title(f"{title}; {baseline.describe()}"))
     # As a point, the baseline would squeeze all others into half of the figure.
-    label = baseline.describe()
-    legend = [axes.axhline(0, color=BASELINE_COLOR, label=label)]
-    styles = choose_styles(list(lines), colors or {PRESETS: DEFAULT_COLOR})
+    label = baseline.name if title else baseline.describe()
+    drawn = [axes.axhline(0, color=BASELINE_COLOR, label=label)]
     for family, points in lines.items():
-        legend.append(_draw_line(axes, family, points, styles[family]))
+        drawn.append(_draw_line(axes, family, points, styles[family]))
     unit = "" if baseline.metric == "loss" else " (points)"
     ylabel = f"{METRIC_NAMES[baseline.metric]} minus uncompressed{unit}"
     if any(p.standard_error is not None for line in lines.values() for p in line):
@@ -128,12 +157,7 @@ def draw_tradeoff(
     axes.margins(x=0.1, y=0.12)
     scale_axes(axes, "x")
     axes.grid(alpha=0.3)
-    write_task(figure, task)
-    write_legend(figure, legend)
-    figure.draw_without_rendering()  # fixes the layout, on which the labels depend
-    _label_points(axes, [(p, styles[f]["color"]) for f in lines for p in lines[f]])
-    for path in paths:
-        save_figure(figure, path, dpi=200, metadata=metadata)
+    return drawn
 
 
 def _draw_line(

@@ -104,7 +104,7 @@ def test_added_rows_get_a_line_for_each_compressor(
     assert "Runs to execute: 3 " in simulate(f"--name a --resume {flags}")
     drawn = {}
     monkeypatch.setattr(
-        tradeoff, "draw_tradeoff", lambda _, x, *__, colors: drawn.update(x)
+        tradeoff, "draw_tradeoff", lambda _, x, *__, colors: drawn.update(x[0].lines)
     )
     tradeoff.write_tradeoff(tmp_path, read_summaries(tmp_path / "runs" / "a"))
     assert list(drawn)[first:] == lines

@@ -156,9 +156,9 @@ def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
 
 @pytest.mark.parametrize(
     ("experiment", "stems"),
-    [("families", set()), ("tradeoff", {"tradeoff-1-lr=0.1", "tradeoff-2-lr=0.2"})],
+    [("families", set()), ("tradeoff", {"tradeoff"})],
 )
-def test_each_repeated_value_gets_a_tradeoff(experiment, stems, tmp_path, figures):
+def test_each_repeated_value_gets_a_panel(experiment, stems, tmp_path, figures):
     for run in EXPERIMENTS[experiment].comparing({"lr": [0.1, 0.2]}).runs({}, None):
         write_row(tmp_path, run.setting, {0: 0.5}, **run.settings.to_run_config())
     report(tmp_path)
@@ -168,3 +168,6 @@ def test_each_repeated_value_gets_a_tradeoff(experiment, stems, tmp_path, figure
         "uplink",
         *stems,
     }
+    for stem in stems:
+        titles = [axes.get_title() for axes in figures[f"{stem}.png"].axes]
+        assert [title.partition(";")[0] for title in titles] == ["lr=0.1", "lr=0.2"]

@@ -61,7 +61,7 @@ def compare_app(
     presets: Sequence[str] = ("default", "compact"),
     uplinks: Sequence[str] = (),
     downlinks: Sequence[str] = (),
-    feedbacks: Sequence[str] = (),
+    feedback_methods: Sequence[str] = (),
     uplink_bytes: Sequence[str | int] = (),
     imports: Sequence[str] = (),
     bandwidths: Sequence[str] = (),
@@ -123,7 +123,7 @@ def compare_app(
         The values of ``preset``, ``uplink`` and ``downlink`` of ``Compressed`` to try,
         each on its own. An app that compresses already also runs as it is, and keeps
         its remaining settings in the other compressed runs.
-    feedbacks : sequence of str
+    feedback_methods : sequence of str
         Error-feedback methods, with each of which all those settings run. By default
         the app's method applies, or ``"plain"`` if that method refuses the compressor.
     uplink_bytes : sequence of str or int
@@ -194,7 +194,7 @@ def compare_app(
     seeds = parse_int("compare", "seeds", seeds, least=1)
     modules = list(map(load_import, _to_list(imports)))
     fixed, sized = _list_settings(
-        presets, uplinks, downlinks, feedbacks, uplink_bytes, modules
+        presets, uplinks, downlinks, feedback_methods, uplink_bytes, modules
     )
     links = {text: _parse_link(text) for text in _to_list(bandwidths)}
     # The first run tells the number of clients, since a script chooses its own.
@@ -240,7 +240,7 @@ def _list_settings(
     presets: Sequence[str],
     uplinks: Sequence[str],
     downlinks: Sequence[str],
-    feedbacks: Sequence[str],
+    feedback_methods: Sequence[str],
     uplink_bytes: Sequence[str | int],
     imports: Sequence[Import],
 ) -> tuple[list[Setting], SizedSettings]:
@@ -267,7 +267,7 @@ def _list_settings(
         )
     elif downlinks:
         common["downlink"] = downlinks[0]
-    named = (str(feedback.named(text)) for text in _to_list(feedbacks))
+    named = (str(feedback.named(text)) for text in _to_list(feedback_methods))
     chosen = list(dict.fromkeys(named)) or [""]
     fixed = [
         Setting(Facets(name), arguments).with_feedback(method)

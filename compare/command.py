@@ -99,7 +99,7 @@ def _create_parser() -> argparse.ArgumentParser:
     add_list("--downlink", dest="downlinks", metavar="SPEC",
         help="also try this compressor of the global model, or 'none'; with "
         "--uplink-bytes, the downlink of all fitted runs")
-    add_list("--feedback", dest="feedbacks", metavar="METHOD",
+    add_list("--feedback", dest="feedback_methods", metavar="METHOD",
         help="run all these settings with this error feedback, e.g. ef21 or plain "
         "(default: the app's, or plain for a compressor that it refuses)")
     add_list("--uplink-bytes", metavar="SIZE",

@@ -50,7 +50,7 @@ class SizedSettings:
     ----------
     common : Mapping
         The other arguments of ``Compressed`` in all these settings.
-    feedbacks : Sequence of str
+    feedback_methods : Sequence of str
         Each uplink runs with each of these, as in `Setting.with_feedback`.
     fits : dict
         The fits by `Setting.name_key`, which may include those of earlier calls.
@@ -58,7 +58,7 @@ class SizedSettings:
 
     uplinks: Sequence[SizedUplink]
     common: Mapping[str, str]
-    feedbacks: Sequence[str]
+    feedback_methods: Sequence[str]
     imports: Sequence[Import]
     fits: dict[str, RowFit] = field(default_factory=dict)
     _open: dict[str, tuple[SizedUplink, Setting]] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class SizedSettings:
     def __post_init__(self) -> None:
         for sized in self.uplinks:
             arguments = {"uplink": sized.method, **self.common}
-            for feedback in self.feedbacks:
+            for feedback in self.feedback_methods:
                 setting = Setting(Facets(sized.method, sized.size), arguments)
                 setting = setting.with_feedback(feedback)
                 self._open[setting.name_key(self.imports)] = sized, setting

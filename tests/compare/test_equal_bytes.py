@@ -193,7 +193,7 @@ def test_a_refused_compressor_runs_without_feedback(records, without_plots):
 
 @pytest.mark.ci
 def test_each_given_feedback_is_a_row_and_is_never_replaced():
-    comparison = compare("randk(k=9)", sizes=(), feedbacks=["EF", "diana"])
+    comparison = compare("randk(k=9)", sizes=(), feedback_methods=["EF", "diana"])
     kinds = {name: x.kind == "failed" for name, x in comparison.verdicts.items()}
     assert kinds == {
         "randk(k=9), feedback=ef": True,

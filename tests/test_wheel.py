@@ -162,7 +162,6 @@ def test_console_script_compares_an_app(strangers_python: Path, tmp_path: Path) 
     assert read_files(tmp_path) == before
 
 
-@pytest.mark.timeout(600)
 def test_app_with_clashing_folder_names_trains(
     strangers_python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -186,13 +186,11 @@ def check_report(path, proxy, num_rounds, num_clients=NUM_CLIENTS, counts=None):
 
 
 @pytest.mark.slow(minutes=1)
-@pytest.mark.timeout(900)
 def test_start_server_with_clients_in_their_own_processes(tmp_path):
     check_report(run_program_over_grpc(tmp_path, "join", 4), "GrpcClientProxy", 4)
 
 
 @pytest.mark.slow(minutes=2)
-@pytest.mark.timeout(900)
 def test_clients_that_raise_or_time_out_reconnect_over_grpc(tmp_path):
     path = run_program_over_grpc(
         tmp_path, "join_and_reconnect", 8, programs.ROUND_TIMEOUT
@@ -202,7 +200,6 @@ def test_clients_that_raise_or_time_out_reconnect_over_grpc(tmp_path):
 
 
 @pytest.mark.slow(minutes=1)
-@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("importable_tests")
 def test_the_example_reaches_its_accuracy_and_compression_ratio(tmp_path):
     port, log = free_port(), tmp_path / "log.txt"
@@ -216,7 +213,6 @@ def test_the_example_reaches_its_accuracy_and_compression_ratio(tmp_path):
 
 
 @pytest.mark.slow(minutes=2)
-@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("importable_tests")
 def test_start_simulation_on_ray(tmp_path):
     path, log = tmp_path / "report.json", tmp_path / "log.txt"

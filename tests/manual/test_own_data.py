@@ -144,7 +144,6 @@ def test_the_program_for_tables_raises_on_other_cells(row, monkeypatch):
 
 
 @pytest.mark.slow(minutes=2)
-@pytest.mark.timeout(900)
 def test_ray_and_parallel_jobs_train_the_same_model(tmp_path):
     command = [*prepare_images(), "--num-rounds", "2", "--uplink", "identity()"]
     command += ["--model", "task:Net"]

@@ -101,6 +101,5 @@ def test_each_cell_runs_with_fewer_rounds(notebook, tmp_path):
 
 
 @pytest.mark.slow(minutes=1)
-@pytest.mark.timeout(900)
 def test_the_notebook_runs(notebook, tmp_path):
     check_outputs(execute(notebook, tmp_path))

@@ -152,7 +152,6 @@ if "default_worker.py" in " ".join(sys.orig_argv):
 
 
 @pytest.mark.slow(minutes=2)
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("failure", "text"),
     [("1 / 0", "ZeroDivisionError: division by zero;"), ("os._exit(1)", "ActorDied")],

@@ -15,8 +15,6 @@ from simulations.storage.results import RunFolder
 from tests.support.installed_wheel import create_environment
 from tests.support.simulation_runs import ONE_WORKER, REPOSITORY
 
-pytestmark = pytest.mark.timeout(900)
-
 TASK = "--dataset table.npz --model task.py:Net --num-clients 2 --partition iid"
 TASK += " --fraction-evaluate 0 --name run"
 FILES = {

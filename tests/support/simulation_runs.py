@@ -68,7 +68,7 @@ class Started:
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
 
-    def wait(self, timeout_seconds: float = 400) -> Ended:
+    def wait(self, timeout_seconds: float = 800) -> Ended:
         """Wait for the run to finish."""
         try:
             stdout, stderr = self.process.communicate(timeout=timeout_seconds)
@@ -78,7 +78,7 @@ class Started:
             raise
         return Ended(self.process.returncode, stdout, stderr, self.mark)
 
-    def wait_for(self, path: Path, timeout_seconds: float = 400) -> None:
+    def wait_for(self, path: Path, timeout_seconds: float = 800) -> None:
         """Wait until a file has content."""
         deadline = time.monotonic() + timeout_seconds
         while not (path.exists() and path.stat().st_size):

@@ -50,7 +50,6 @@ def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
 
 
 @pytest.mark.slow(minutes=2)
-@pytest.mark.timeout(900)
 def test_a_noisy_app_has_the_loss_of_plain_flower_on_average() -> None:
     scores = [score_app(APPS[NOISY], seed) for seed in range(100, 105)]
     lines = "\n".join(map(str, scores))

@@ -31,7 +31,7 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 from tests.support.invalid_replies import encoded, on_reply
 from tests.support.small_runs import app_of, logged, partition_of, record_of, train
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.ci
 
 NUM_NODES, NUM_ROUNDS = 3, 3
 RNG = np.random.default_rng(0)

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.ci
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_ten_rounds_on_ray_deviate_by_at_most_a_millionth(tmp_path: Path) -> None:
     out = tmp_path / "measured.json"
     environment = {

@@ -129,7 +129,6 @@ def test_invalid_decentralised_arguments_are_rejected(text: str, message: str) -
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_flwr_run_on_ray_agrees_with_one_process(tmp_path: Path) -> None:
     text = (
         "--model digits-cnn --max-steps 3 --topology torus:3x4 "

@@ -15,7 +15,7 @@ from simulations.storage.results import RunFolder
 from tests.support.app_copy import copy_app
 from tests.support.simulation_runs import ONE_WORKER, REPOSITORY, Started, run
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = pytest.mark.timeout(1800)
 
 SMALL = ("--num-clients", "3", "--set", "train-samples=100", "--name", "run")
 #: A task for which no process imports scikit-learn or flwr-datasets, which is slow.

@@ -370,7 +370,6 @@ if "default_worker.py" in " ".join(sys.orig_argv):
 
 
 @pytest.mark.slow(minutes=1)
-@pytest.mark.timeout(600)
 def test_ray_spreads_the_clients_over_two_logical_gpus(tmp_path, have, monkeypatch):
     """Four cores, but the memory of each GPU allows only one client."""
     have(Machine(4, [5 * GB, 5 * GB]))

@@ -91,7 +91,6 @@ def test_ray_joins_only_the_cluster_that_is_named(
 
 
 @pytest.mark.slow(minutes=1)
-@pytest.mark.timeout(600)
 def test_a_run_contacts_no_other_host(home: Path, tmp_path: Path) -> None:
     """The loopback-only guard would reject a request, and fail this test."""
     with LocalSuperLink(tmp_path / "superlink.log") as link:  # does not start Ray

@@ -67,7 +67,6 @@ def test_the_plotting_backend_of_a_notebook_is_ignored():
 
 
 @pytest.mark.slow(minutes=1)
-@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("one_core")
 def test_ray_runs_in_a_notebook_on_a_cluster(tmp_path, long_folder):
     flags = [

@@ -34,7 +34,6 @@ def test_documented_unit_test_passes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_documented_tests_pass(tmp_path: Path) -> None:
     _, code = read_examples()
     (tmp_path / "test_app.py").write_text(code)

@@ -1,6 +1,7 @@
-"""Accuracy and traffic under SecAgg+, on the tasks of `benchmarks.legacy_secure`."""
+"""Accuracy and traffic under SecAgg+, on the tasks of `secure_tasks`."""
 
-from .. import federation, legacy_secure
+from .. import federation
+from ..tasks import secure_tasks
 from .policy import Setup
 from .results import (
     SEEDS,
@@ -14,17 +15,17 @@ from .results import (
 
 #: Flower rounds at random, so a second plain run shows the noise.
 METHODS: dict[str, federation.Settings] = {"plain": None, "second": None, "default": {}}
-TASKS = legacy_secure.TASKS
+TASKS = secure_tasks.TASKS
 
 
 def _list_methods(task: str) -> list[str]:
     """Return a task's methods; the slowest task has no second plain run."""
-    return [x for x in METHODS if (task, x) != (legacy_secure.PRETRAINED, "second")]
+    return [x for x in METHODS if (task, x) != (secure_tasks.PRETRAINED, "second")]
 
 
 def measure(task: str, method: str, seed: int) -> Figures:
     """Return a run's accuracy and bytes."""
-    accuracy, up, down = legacy_secure.train(TASKS[task], seed, METHODS[method])
+    accuracy, up, down = secure_tasks.train(TASKS[task], seed, METHODS[method])
     return {"accuracy": accuracy, "up": up, "down": down}
 
 

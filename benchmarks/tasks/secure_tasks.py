@@ -1,23 +1,13 @@
-"""Compares SecAgg+ with and without compression.
+"""The tasks that ``python -m benchmarks secure`` trains under SecAgg+."""
 
-``python -m benchmarks.legacy_secure`` measures the CPU time and the peak RAM of both
-ends, with ten million weights and no training. ``python -m benchmarks secure`` trains
-the `TASKS`.
-"""
-
-import argparse
 import gc
 import logging
-import multiprocessing
-import os
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
 from statistics import fmean
-from typing import Any, cast
+from typing import Any
 
-import numpy as np
 import torch
-from flwr.app import Context, Message, RecordDict
+from flwr.app import Context, RecordDict
 from flwr.client import NumPyClient
 from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
@@ -31,11 +21,9 @@ from fl_lowrank.clients import CompressionMod
 from fl_lowrank.errors import quiet
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
-from fl_lowrank.tools.testing.transport import become_server
 
-from .federation import Federation, Settings, Task, build_mlp, measure_in_batches, sgd
-from .tasks.large_tasks import adam, load_resnet
-from .tools.peak_memory import measure_peak_bytes
+from ..federation import Federation, Settings, Task, build_mlp, measure_in_batches, sgd
+from .large_tasks import adam, load_resnet
 
 NUM_SAMPLED, THRESHOLD = 5, 3
 PRETRAINED = "Pretrained ResNet-18, two stages"
@@ -77,11 +65,6 @@ TASKS = {
         evaluated_rounds=1,
         score=measure_in_batches,
     ),
-}
-COST_VARIANTS: dict[str, Settings] = {
-    "plain SecAgg+": None,
-    "windows only (`downlink=None`)": {"downlink": None},
-    "default settings": {},
 }
 
 
@@ -161,90 +144,3 @@ def train(task: Task, seed: int, settings: Settings) -> tuple[float, int, int]:
         run_workflow(grid, strategy, settings, task.num_rounds)
     gc.unfreeze()
     return fmean(strategy.scores), grid.bytes_up, grid.bytes_down
-
-
-class _NoisyClient(NumPyClient):
-    def __init__(self, index: int) -> None:
-        self.index = index
-
-    def fit(self, parameters: NDArrays, config: Any) -> tuple[NDArrays, int, Any]:
-        rng = np.random.default_rng((self.index, config["round"]))
-        arrays = [x.astype(np.float32) for x in parameters]
-        for x in arrays:
-            x += 0.001 * rng.standard_normal(x.shape, np.float32)
-        return arrays, 100 + 40 * self.index, {}
-
-
-def _answer(settings: Settings, message: Message, context: Context) -> Any:
-    become_server(context.run_id)  # which lets this process create messages
-    return create_app(_NoisyClient, settings)(message, context), context.state
-
-
-def _read_usage() -> tuple[float, int]:
-    # Without system time, whose page faults would favor compression.
-    return os.times().user, measure_peak_bytes()
-
-
-def measure_cost(settings: Settings, num_weights: int, num_rounds: int) -> list[float]:
-    """Return the CPU seconds and the growth of RAM of the server, then the clients."""
-    spawn = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(1, spawn, initializer=_prepare_process) as clients:
-
-        def forward(message: Message, context: Context) -> Message:
-            future = clients.submit(_answer, settings, message, context)
-            reply, context.state = future.result()
-            return cast(Message, reply)
-
-        before = *_read_usage(), *clients.submit(_read_usage).result()
-        rng, shape = np.random.default_rng(0), (num_weights // 10_000, 1000)
-        initial = [0.05 * rng.standard_normal(shape, np.float32) for _ in range(10)]
-        strategy = FedAvg(
-            fraction_evaluate=0.0,
-            min_available_clients=NUM_SAMPLED,
-            initial_parameters=ndarrays_to_parameters(initial),
-            on_fit_config_fn=lambda server_round: {"round": server_round},
-        )
-        del initial
-        grid = LoopbackGrid(cast(Any, forward), NUM_SAMPLED, raise_errors=True)
-        run_workflow(grid, strategy, settings, num_rounds)
-        after = *_read_usage(), *clients.submit(_read_usage).result()
-    return [end - start for start, end in zip(before, after, strict=True)]
-
-
-def compare_cost(num_weights: int, num_rounds: int) -> None:
-    """Print one row for each variant, which runs in new processes."""
-    print(
-        "| | Server CPU | Server RAM | Client CPU | Client RAM |\n"
-        "|---|---:|---:|---:|---:|"
-    )
-    spawn = multiprocessing.get_context("spawn")
-    for name, settings in COST_VARIANTS.items():
-        with ProcessPoolExecutor(1, spawn, initializer=_prepare_process) as server:
-            usage = server.submit(measure_cost, settings, num_weights, num_rounds)
-            seconds, ram, client_seconds, client_ram = usage.result()
-        print(
-            f"| {name} | {seconds / num_rounds:.1f} s | {ram / 1e6:.0f} MB "
-            f"| {client_seconds / num_rounds / NUM_SAMPLED:.2f} s "
-            f"| {client_ram / 1e6:.0f} MB |",
-            flush=True,
-        )
-
-
-def _prepare_process() -> None:
-    logging.getLogger("flwr").setLevel(logging.ERROR)
-    torch.set_num_threads(1)
-    gc.freeze()  # Flower collects garbage with every message
-
-
-def main() -> None:
-    """Measure the costs."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--weights", type=int, default=10_000_000)
-    parser.add_argument("--rounds", type=int, default=3)
-    arguments = parser.parse_args()
-    _prepare_process()
-    compare_cost(arguments.weights, arguments.rounds)
-
-
-if __name__ == "__main__":
-    main()

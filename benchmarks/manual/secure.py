@@ -1,7 +1,7 @@
-"""Accuracy and traffic under SecAgg+, on the tasks of `secure_tasks`."""
+"""Accuracy and traffic under SecAgg+, on the tasks of `legacy_secure`."""
 
 from .. import federation
-from ..tasks import secure_tasks
+from ..tasks import legacy_secure
 from .policy import Setup
 from .results import (
     SEEDS,
@@ -15,17 +15,17 @@ from .results import (
 
 #: Flower rounds at random, so a second plain run shows the noise.
 METHODS: dict[str, federation.Settings] = {"plain": None, "second": None, "default": {}}
-TASKS = secure_tasks.TASKS
+TASKS = legacy_secure.TASKS
 
 
 def _list_methods(task: str) -> list[str]:
     """Return a task's methods; the slowest task has no second plain run."""
-    return [x for x in METHODS if (task, x) != (secure_tasks.PRETRAINED, "second")]
+    return [x for x in METHODS if (task, x) != (legacy_secure.PRETRAINED, "second")]
 
 
 def measure(task: str, method: str, seed: int) -> Figures:
     """Return a run's accuracy and bytes."""
-    accuracy, up, down = secure_tasks.train(TASKS[task], seed, METHODS[method])
+    accuracy, up, down = legacy_secure.train(TASKS[task], seed, METHODS[method])
     return {"accuracy": accuracy, "up": up, "down": down}
 
 

@@ -30,6 +30,7 @@ RELEASES = (
     "fe46292",
     "874d9c6",
     "7266d22",
+    "b158141",
 )
 SHARD_BYTES = 50_000
 #: The commit, the API and the size of a shard, if it is not the default.

@@ -11,6 +11,7 @@ release.
 import argparse
 from collections.abc import Sequence
 
+from .manual.bars import report_missed_bars
 from .manual.catalog import BENCHMARKS, load_results
 from .manual.measuring import measure_missing
 from .manual.pages import write_pages
@@ -18,7 +19,7 @@ from .manual.results import FOLDER
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure, and write the pages; return 1 if other benchmarks still lack runs."""
+    """Measure, and write the pages; return 1 if runs are lacking, or miss a bar."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     add = parser.add_argument
     add(
@@ -48,7 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"To update the manual, also run: {parser.prog} {' '.join(missing)}")
         return 1
     write_pages()
-    return 0
+    return int(report_missed_bars())
 
 
 if __name__ == "__main__":

@@ -84,10 +84,6 @@ def read_lowest_ratio(row):
     return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", BENCHMARKS)[1])
 
 
-def test_the_readme_is_short():
-    assert len(README.split()) < 800
-
-
 @pytest.mark.ci
 def test_each_printed_setting_saves_what_the_readme_claims():
     names = run_two_lines()

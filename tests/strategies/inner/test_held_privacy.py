@@ -102,22 +102,28 @@ def observe(front_end, kind, way):
 
 
 def list_runs():
+    """Try each wrapper in a plain attribute, and the first one in every way."""
     kinds = [(x, kind) for x in ("Compressed", "CompressedGrid") for kind in KINDS]
     kinds += [("legacy", x) for x in (*KINDS, *DEPRECATED) if hasattr(legacy, x)]
     for front_end, kind in kinds:
         name = kind.removeprefix("DifferentialPrivacy")
-        for way in list(WAYS)[1:]:
+        for way in list(WAYS)[1:] if (front_end, kind) == kinds[0] else ["attribute"]:
             yield pytest.param(front_end, kind, way, id=f"{front_end}-{name}-{way}")
 
 
 @pytest.mark.parametrize(("front_end", "kind", "way"), list(list_runs()))
-@pytest.mark.quick_cases("Compressed-ServerSideFixedClipping-nested")
-@pytest.mark.ci_sample(20)
 def test_the_way_of_holding_changes_neither_model_nor_bytes(front_end, kind, way):
     model, sizes = observe(front_end, kind, way)
     expected_model, expected_sizes = observe(front_end, kind, "strategy")
     assert sizes == expected_sizes
     np.testing.assert_array_equal(model, expected_model)
+
+
+@pytest.mark.parametrize("way", list(WAYS)[1:])
+@pytest.mark.parametrize("create", [create_private, legacy_runs.fedavg])
+def test_the_search_finds_a_strategy_in_every_way(create, way):
+    held = create()
+    assert held in find_held_strategies(hold(held, way)).values()
 
 
 def test_the_search_runs_no_code_of_the_app_and_enters_no_compressed():

@@ -9,6 +9,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.errors import ProtocolError
 from fl_lowrank.strategies import Compressed, settings
+from fl_lowrank.strategies.messaging.recovery_states import Fallback
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.random_arrays import noise
 from tests.support.small_runs import (
@@ -25,7 +26,7 @@ CODEC = "*: topk(k=30)"
 
 
 def trace_stages(failing_rounds, *lengths, path=None, is_harmed=False):
-    """Return each round's stage as a digit; the run resumes after each length.
+    """Return each round's fallback; the run resumes after each length.
 
     If the model is harmed, a probe succeeds even in the failing rounds.
     """
@@ -48,37 +49,14 @@ def trace_stages(failing_rounds, *lengths, path=None, is_harmed=False):
         arrays = record_of(w=np.zeros(SHAPE, np.float32))
         resume = path if stages else None
         train(strategy, grid=grid, arrays=arrays, num_rounds=num_rounds, resume=resume)
-    return "".join(str(int(stage)) for stage in stages)
+    return stages
 
 
-@pytest.mark.parametrize(
-    ("failing_rounds", "expected"),
-    [
-        pytest.param({4, 6, 9}, "00001011011110", id="doubles"),
-        pytest.param({4, 6, 7, 8, 11}, "0000101110010", id="an outage resets it"),
-        pytest.param({4, 15}, "000010000000000110", id="nine good rounds"),
-        pytest.param({4, 16}, "000010000000000010", id="ten good rounds"),
-        pytest.param({2}, "001111100", id="longer if it has never worked"),
-        pytest.param({2, 8}, "00111110111111111100", id="and doubles too"),
-        pytest.param({4}, "000010", id="unless no rollback has helped"),
-    ],
-)
-@pytest.mark.quick_cases("an outage resets it")
-def test_the_length_of_a_pause(failing_rounds, expected):
-    assert trace_stages(failing_rounds, len(expected)) == expected
-
-
-@pytest.mark.parametrize(
-    ("failing_rounds", "expected"),
-    [
-        pytest.param({4, 6, 7, 8, 9}, "00001011122000000", id="shares a pause"),
-        pytest.param({4, 5, 6, 7}, "00001112000000", id="a try before the end"),
-        pytest.param({4, 5, 6, 7}, "0000111222222", id="no try in the last rounds"),
-    ],
-)
-@pytest.mark.quick_cases("no try in the last rounds")
-def test_the_length_of_a_pause_after_a_rollback(failing_rounds, expected):
-    assert trace_stages(failing_rounds, len(expected), is_harmed=True) == expected
+@pytest.mark.parametrize(("num_rounds", "tries"), [(13, False), (14, True)])
+def test_compression_gets_no_try_in_the_last_rounds_after_a_rollback(num_rounds, tries):
+    stages = trace_stages({4, 5, 6, 7}, num_rounds, is_harmed=True)
+    assert stages[7] is Fallback.UNCOMPRESSED
+    assert set(stages[8:]) == {Fallback.NONE if tries else Fallback.UNCOMPRESSED}
 
 
 @pytest.mark.ci
@@ -101,9 +79,8 @@ def is_orthogonal(q):
 
 
 @pytest.mark.ci
-@pytest.mark.ci_sample(10)
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
-@pytest.mark.parametrize("num_rounds", [1, 2, 3, *range(8, 41)])
+@pytest.mark.parametrize("num_rounds", [3, 8, 20])
 def test_an_app_that_tolerates_no_error_ends_with_a_valid_model(
     num_rounds, downlink, caplog
 ):

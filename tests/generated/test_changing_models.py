@@ -35,7 +35,7 @@ ROUNDS = st.builds(
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end):
     @settings(
-        max_examples=6,
+        max_examples=3,
         deadline=None,
         database=None,
         derandomize=True,

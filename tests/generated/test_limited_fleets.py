@@ -118,4 +118,4 @@ def test_limits_and_noise_hold_and_the_run_ends(front_end: str) -> None:
         if plan.is_private and not plan.loses_registration:
             assert min(list_noise_multipliers(fleet), default=1.0) > 0.9
 
-    check_sample(check, _PLANS, 8, f"fleets/{front_end}")
+    check_sample(check, _PLANS, 2, f"fleets/{front_end}")

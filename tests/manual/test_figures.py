@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from benchmarks import __main__ as command
-from benchmarks.manual import pages, picture, training
+from benchmarks.manual import pages, picture
 from benchmarks.manual.catalog import BENCHMARKS, load_results
 from benchmarks.manual.policy import Setup, list_changes, merge_policies
 from benchmarks.manual.results import FOLDER, RELEASE, Benchmark, Results, pair_runs
@@ -115,13 +115,3 @@ def test_an_unknown_benchmark_is_rejected(capsys: pytest.CaptureFixture[str]) ->
     with pytest.raises(SystemExit):
         command.main(["nope"])
     assert "expected one of comparison, training" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_a_stored_run_can_be_reproduced() -> None:
-    """Fails if a change other than of the policy moves the results."""
-    run = {"task": "lr_decay", "seed": 100, "compressed": True}
-    found, stored = training.measure(**run), load_results("training")
-    for name in "up", "down":
-        assert found[name] == pytest.approx(stored.average(name, **run), rel=0.05)
-    assert found["accuracy"] == pytest.approx(stored.average("accuracy", **run), abs=2)

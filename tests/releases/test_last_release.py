@@ -60,10 +60,8 @@ class Sites:
 
 
 @pytest.fixture(scope="module")
-def old(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[OldPeer]:
-    commit = COMMITS[getattr(request, "param", LAST_RELEASE)]
+def old(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldPeer]:
+    commit = COMMITS[LAST_RELEASE]
     with start_release(commit, tmp_path_factory.mktemp("release")) as peer:
         yield peer
 
@@ -151,15 +149,13 @@ def list_delivery_kinds(path: Path) -> list[str]:
     return [key.partition(" ")[2] for key in keys]
 
 
-@pytest.mark.ci_sample(2)
-@pytest.mark.parametrize("old", COMMITS, indirect=True)
-@pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
-def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
+def check_sampled_resume(
     replays: dict[str, bool],
     old: OldPeer,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
+    """Resume a release's run with sampled clients; none may get a whole model."""
     path = tmp_path / "run.ckpt"
     checkpoint = {"checkpoint": path}
     before, after = Sites(tmp_path, old, ALL_SITES), Sites(tmp_path, old, ())
@@ -180,3 +176,19 @@ def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
 
     # The stored model must also find the encodings that it has been sent in.
     assert list_delivery_kinds(path) == stored_kinds
+
+
+@pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
+def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
+    replays, old, tmp_path, caplog
+):
+    check_sampled_resume(replays, old, tmp_path, caplog)
+
+
+@pytest.mark.parametrize("release", [x for x in COMMITS if x != LAST_RELEASE])
+@pytest.mark.parametrize("replays", [{}, {"replays": True}], ids=["default", "replays"])
+def test_an_earlier_run_with_sampled_clients_sends_no_whole_model(
+    replays, release, tmp_path, tmp_path_factory, caplog
+):
+    with start_release(COMMITS[release], tmp_path_factory.mktemp("release")) as peer:
+        check_sampled_resume(replays, peer, tmp_path, caplog)

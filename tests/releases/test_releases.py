@@ -46,16 +46,7 @@ NUM_ROUNDS = 4
 SETTINGS = {"uplink": "topk(fraction=0.1)", "downlink": "ecsq(nmse=0.05)"}
 
 
-def mark_case(commit: str, *others: object) -> object:
-    """Return a test's parameters; CI runs only those of the last release."""
-    is_last = commit == RELEASES[-1]
-    return pytest.param(commit, *others, marks=() if is_last else pytest.mark.slow)
-
-
-@pytest.mark.parametrize(
-    ("commit", "api", "shard_bytes"), [mark_case(*case) for case in CASES]
-)
-def test_a_run_resumes_from_the_files_of_a_release(
+def check_resume(
     commit: str,
     api: str,
     shard_bytes: int | None,
@@ -93,3 +84,17 @@ def test_a_run_resumes_from_the_files_of_a_release(
     warnings = [r.getMessage() for r in caplog.records if r.levelno >= logging.WARNING]
     assert len(warnings) <= (NUM_CLIENTS if api == "legacy" else 0)
     assert all(x.startswith("CompressionMod: reference missing") for x in warnings)
+
+
+@pytest.mark.parametrize("case", [x for x in CASES if x[0] == RELEASES[-1]], ids=str)
+def test_a_run_resumes_from_the_files_of_the_last_release(
+    case, tmp_path, caplog, monkeypatch
+):
+    check_resume(*case, tmp_path, caplog, monkeypatch)
+
+
+@pytest.mark.parametrize("case", [x for x in CASES if x[0] != RELEASES[-1]], ids=str)
+def test_a_run_resumes_from_the_files_of_an_earlier_release(
+    case, tmp_path, caplog, monkeypatch
+):
+    check_resume(*case, tmp_path, caplog, monkeypatch)

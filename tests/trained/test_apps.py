@@ -11,11 +11,7 @@ from tests.trained.apps import APPS
 from tests.trained.scoring import MAX_EXCESS, Score, score_app
 from tests.trained.tasks import TASKS, Task, create_raw
 
-QUICK = [
-    "embedding sampled untrained message default",
-    "raw late untrained message default",
-]
-SLOW = [
+NAMES = [
     "autoencoder evaluation pretrained legacy default",
     "autoencoder momentum pretrained message default",
     "autoencoder monitored pretrained message default",
@@ -26,9 +22,11 @@ SLOW = [
     "batchnorm sampled untrained legacy default",
     "classifier everyone untrained message compact",
     "codebook long untrained message default",
+    "embedding sampled untrained message default",
     "fedsgd deltas untrained legacy default",
     "fedsgd weights untrained message default",
     "raw everyone untrained message default",
+    "raw late untrained message default",
     "raw sampled untrained message default",
     "recurrent sampled untrained message default",
     "scaler personal untrained legacy default",
@@ -37,12 +35,7 @@ SLOW = [
 NOISY = "skewed scaffold sampled untrained legacy default"
 
 
-def mark_app(name: str):
-    return pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW))
-
-
-@pytest.mark.parametrize("name", [mark_app(name) for name in QUICK + SLOW])
-@pytest.mark.quick_cases("raw late untrained message default")
+@pytest.mark.parametrize("name", NAMES)
 def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
     score = score_app(APPS[name])
     assert score.is_good, str(score)
@@ -81,7 +74,7 @@ def test_weights_that_become_uneven_are_found(monkeypatch, seed: int) -> None:
 
 
 def test_the_sample_has_every_word() -> None:
-    assert set(" ".join([*QUICK, *SLOW, NOISY]).split()) == set(" ".join(APPS).split())
+    assert set(" ".join([*NAMES, NOISY]).split()) == set(" ".join(APPS).split())
 
 
 @pytest.mark.slow

@@ -340,12 +340,6 @@ APPS: dict[str, App] = {
 }
 
 
-QUICK = {"Cox regression"}
-
-
-@pytest.mark.parametrize(
-    "name",
-    [n if n in QUICK else pytest.param(n, marks=pytest.mark.slow) for n in APPS],
-)
+@pytest.mark.parametrize("name", APPS)
 def test_compression_preserves_accuracy(name: str) -> None:
     check(APPS[name])

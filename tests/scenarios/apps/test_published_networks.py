@@ -137,28 +137,28 @@ class Federation:
         return dict(zip(self.names, model, strict=True))
 
 
-def list_cases():
+#: One network for each family of compressors.
+MAIN_CASES = [
+    ("bert", "message", "sgd", "whole", "importance"),
+    ("efficientnet", "message", "sgd", "whole", "default"),
+    ("resnet", "legacy", "sgd", "whole", "low-rank"),
+    ("vit", "legacy", "adamw", "whole", "sparse dithering"),
+]
+
+
+def list_other_cases():
     """Give each network both APIs and optimizers; replies and uplinks take turns."""
-    in_ci = [
-        ("bert", "message", "sgd", "whole", "importance"),
-        ("efficientnet", "message", "sgd", "whole", "default"),
-        ("resnet", "legacy", "sgd", "whole", "low-rank"),
-        ("vit", "legacy", "adamw", "whole", "sparse dithering"),
-    ]
-    cases = [pytest.param(*case, marks=pytest.mark.ci) for case in in_ci]
     families = list(MAX_ERRORS)
     for i, network in enumerate(NETWORKS):
         for turn, pair in enumerate(product(("message", "legacy"), OPTIMIZERS), i):
             reply, family = REPLIES[turn % len(REPLIES)], families[turn % len(families)]
             if pair[0] == "legacy":  # a list must be whole if arrays are personal
                 reply = "whole"
-            if (case := (network, *pair, reply, family)) not in in_ci:
-                cases.append(pytest.param(*case, marks=pytest.mark.slow))
-    return cases
+            if (case := (network, *pair, reply, family)) not in MAIN_CASES:
+                yield case
 
 
-@pytest.fixture
-def origins(monkeypatch):
+def watch_origins(monkeypatch):
     """Collect for each reply the positions of the arrays that it is coded against."""
     found, name_arrays = [], model_delta.name_arrays
 
@@ -172,12 +172,9 @@ def origins(monkeypatch):
     return found
 
 
-@pytest.mark.parametrize(
-    ("network", "api", "optimizer", "reply", "family"), list_cases()
-)
-def test_a_published_network_is_an_ordinary_app(
-    network, api, optimizer, reply, family, origins
-):
+def check_network(monkeypatch, network, api, optimizer, reply, family):
+    """Train a network, and compare the model with the sum of the clients' updates."""
+    origins = watch_origins(monkeypatch)
     federation = Federation(network, optimizer, reply)
     run = federation.run_legacy if api == "legacy" else federation.run_messages
     with logged() as lines:
@@ -195,3 +192,13 @@ def test_a_published_network_is_an_ordinary_app(
             np.testing.assert_allclose(model[name], mean, rtol=1e-5, err_msg=name)
     error = sum(np.sum((model[n] - initial[n] - x) ** 2) for n, x in updates.items())
     assert error < MAX_ERRORS[family] * sum(np.sum(x**2) for x in updates.values())
+
+
+@pytest.mark.parametrize("case", MAIN_CASES, ids="-".join)
+def test_a_published_network_is_an_ordinary_app(case, monkeypatch):
+    check_network(monkeypatch, *case)
+
+
+@pytest.mark.parametrize("case", list(list_other_cases()), ids="-".join)
+def test_every_published_network_is_an_ordinary_app(case, monkeypatch):
+    check_network(monkeypatch, *case)

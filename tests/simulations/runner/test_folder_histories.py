@@ -202,19 +202,22 @@ class FolderHistory(RuleBasedStateMachine):
         assert not list(ROOT.rglob(".lock*"))
 
 
-@pytest.mark.parametrize(
-    ("trains", "num_examples"),
-    [
-        pytest.param(False, 25, id="written", marks=pytest.mark.ci),
-        pytest.param(False, 150, id="many", marks=pytest.mark.slow(minutes=2)),
-        pytest.param(True, 25, id="trained", marks=pytest.mark.slow(minutes=2)),
-    ],
-)
-@pytest.mark.timeout(1200)
-def test_folder_rules_hold_in_any_history(trains, num_examples, tmp_path_factory):
+def check_histories(tmp_path_factory, num_examples, *, trains):
+    """Check the rules after each step of some drawn histories."""
+
     @seed(0)
     def build_machine():
         return FolderHistory(tmp_path_factory.mktemp("project"), trains=trains)
 
     limits = settings(max_examples=num_examples, stateful_step_count=10)
     run_state_machine_as_test(build_machine, settings=limits)
+
+
+def test_folder_rules_hold_in_any_history(tmp_path_factory):
+    check_histories(tmp_path_factory, 25, trains=False)
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(("trains", "num_examples"), [(False, 150), (True, 25)])
+def test_folder_rules_hold_in_many_histories(trains, num_examples, tmp_path_factory):
+    check_histories(tmp_path_factory, num_examples, trains=trains)

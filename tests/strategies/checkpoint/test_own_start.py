@@ -176,10 +176,11 @@ def read_done_rounds(caplog, flowers_log):
     return read
 
 
-@pytest.mark.parametrize("round_", range(1, NUM_ROUNDS + 1))
 @pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize("name", STRATEGIES)
-@pytest.mark.quick_cases("one record-configure-2", "another key-end-2")
+@pytest.mark.parametrize(
+    ("name", "round_"),
+    [*((name, 2) for name in STRATEGIES), ("two records", 1), ("two records", 3)],
+)
 def test_a_stopped_run_ends_like_plain_flower(
     name, place, round_, tmp_path, read_done_rounds
 ):

@@ -40,10 +40,10 @@ from simulations.storage.results import RunFolder
 ROOT = Path(__file__).parents[1]
 #: The client's codec, the numerics and coders that it builds on, and random numbers.
 TESTS = (
-    "tests/clients/test_device_codec.py",
-    "tests/fl_lowrank/codecs",
-    "tests/fl_lowrank/numerics",
-    "tests/fl_lowrank/test_rng.py",
+    "tests/unit/clients/test_device_codec.py",
+    "tests/unit/fl_lowrank/codecs",
+    "tests/unit/fl_lowrank/numerics",
+    "tests/unit/fl_lowrank/test_rng.py",
 )
 #: A model that is large enough for ``device="auto"`` to compress it on the GPU.
 RAY_RUN = (

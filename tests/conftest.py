@@ -20,7 +20,7 @@ import hypothesis
 import pytest
 
 pytest.register_assert_rewrite("tests.support")
-pytest_plugins = ["tests.support.installed_wheel"]
+pytest_plugins = ["tests.support.installed_wheel", "tests.support.simulation_fixtures"]
 
 # Fixed examples and no time limits, so that only a change in the code can fail a test.
 examples = 100 if "CI" in os.environ else 30

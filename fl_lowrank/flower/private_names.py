@@ -3,7 +3,7 @@
 Each entry says what the user loses if Flower renames it. An entry is checked when a run
 first needs it, so a run that loses nothing gets no warning. Only the legacy API has no
 entries, since it is imported as a whole, or else raises.
-``tests/test_flower_internals.py`` removes each name in turn.
+``tests/unit/package/test_flower_internals.py`` removes each name in turn.
 """
 
 from enum import Enum

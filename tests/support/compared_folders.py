@@ -1,8 +1,8 @@
-"""The folder of the app in `tests.compare.app`."""
+"""The folder of the app in `tests.support.compared_app`."""
 
 from pathlib import Path
 
-APP = Path(__file__).parents[1] / "compare" / "app.py"
+APP = Path(__file__).with_name("compared_app.py")
 PYPROJECT = """
 [tool.flwr.app.components]
 serverapp = "compared_app:server"

@@ -7,7 +7,7 @@ BIN := .venv/bin
 READY := .venv/.ready
 # A cached page would not repeat its warnings, so each build starts afresh.
 SPHINX := $(BIN)/python -m sphinx --quiet --fail-on-warning --fresh-env --conf-dir docs
-# Slow tests also use the newest Flower that pyproject.toml allows.
+# The system tests also use the newest Flower that pyproject.toml allows.
 NEWEST_FLOWER := .venv/flower-newest/.ready
 export FLWR_TELEMETRY_ENABLED := 0
 export FLWR_DISABLE_UPDATE_CHECK := 1
@@ -20,24 +20,23 @@ ifdef JPY_PARENT_PID
 export UV_NO_PROGRESS := 1
 endif
 # The workers already use all cores.
-test slow: export OMP_NUM_THREADS := 1
+test system: export OMP_NUM_THREADS := 1
 
-.PHONY: run test gpu slow soak check docs reference
+.PHONY: run test system gpu soak check docs reference
 
 run: $(READY)
 	$(BIN)/python -m simulations $(ARGS)
 
-# At most one worker per core, since each worker spends seconds on imports. The tests of a
-# file run in one worker, so that their shared fixtures are built once. Files keep their
-# order, or those with a few long tests would run last, while the other workers are idle.
-test: $(READY)
-	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist loadfile \
-	--no-loadscope-reorder $(ARGS)
+# At most one worker per core, since each worker spends seconds on imports. A worker that
+# runs out of tests takes some from another.
+PYTEST := $(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal
 
-# All tests that `make test` leaves out, also with the newest Flower and earlier releases.
-slow: $(NEWEST_FLOWER)
-	$(BIN)/python -m pytest --numprocesses logical --maxprocesses 4 --dist worksteal \
-	-m "(ci or slow) and not gpu" $(ARGS)
+# tests/unit and the doctests, unless ARGS names other folders.
+test: $(READY)
+	$(PYTEST) $(ARGS)
+
+system: $(NEWEST_FLOWER)
+	$(PYTEST) tests/system $(ARGS)
 
 # Verifies the GPU path, and writes a report. It fails without usable CUDA.
 gpu: $(READY)

@@ -1,4 +1,4 @@
-"""Shared test setup: one PyTorch thread, fixed examples, and the order of slow tests.
+"""Shared test setup: one PyTorch thread, fixed examples, and no hidden state.
 
 pytest reads this file before it starts its workers, so PyTorch and Flower, which take
 seconds to import, are imported where tests run.
@@ -19,7 +19,9 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-pytest.register_assert_rewrite("tests.support")
+pytest.register_assert_rewrite(
+    "tests.support", "tests.deployment", "tests.manual", "tests.releases"
+)
 pytest_plugins = ["tests.support.installed_wheel", "tests.support.simulation_fixtures"]
 
 # Fixed examples and no time limits, so that only a change in the code can fail a test.
@@ -33,9 +35,6 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("fixed")
 
-#: The default selection, as in pyproject.toml.
-QUICK_TIER = "not ci and not slow and not gpu"
-MODULE_OF_OTHER_TIER = re.compile(r"^pytestmark = \[?pytest\.mark\.(ci|slow)\b", re.M)
 #: On a GPU, PyTorch and its compilers warn of things that we cannot foresee. Such a
 #: warning may name a line of ours, so our own warnings are told by their text.
 GPU_WARNINGS = (
@@ -55,18 +54,11 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.pop("HIP_VISIBLE_DEVICES", None)  # which would take precedence
 
 
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip the modules that have no selected test, since collecting them takes seconds.
-
-    Helper modules have no doctests, and the quick tier needs no module of other tiers.
-    """
-    if not collection_path.is_file():
-        return None
-    if not collection_path.match("test_*.py"):
-        return True
-    if config.getoption("markexpr") != QUICK_TIER:
-        return None
-    return bool(MODULE_OF_OTHER_TIER.search(collection_path.read_text("utf-8"))) or None
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Skip helper modules, which have no doctests and take seconds to import."""
+    return (
+        collection_path.is_file() and not collection_path.match("test_*.py")
+    ) or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -83,64 +75,14 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem() -> Iterator[None]:
-    """Divide the cases of a test among the tiers, as its marks ask."""
-    cases = yield
-    if isinstance(cases, list):
-        if mark := cases[0].get_closest_marker("quick_cases"):
-            _keep_quick_cases(cases, mark.args)
-        if mark := cases[0].get_closest_marker("ci_sample"):
-            _keep_ci_sample(cases, *mark.args)
-    return cases
-
-
-def _keep_quick_cases(cases: list[pytest.Function], quick: tuple[str, ...]) -> None:
-    """Mark the cases as ``ci``, except those with the given IDs."""
-    ids = [case.callspec.id for case in cases]
-    if unknown := set(quick).difference(ids):
-        pytest.fail(
-            f"{cases[0].originalname}: expected quick_cases to name some of {ids}, "
-            f"found {sorted(unknown)}; update the mark.",
-            pytrace=False,
-        )
-    for case in cases:
-        if case.callspec.id not in quick:
-            case.add_marker(pytest.mark.ci)
-
-
-def _keep_ci_sample(cases: list[pytest.Function], size: int) -> None:
-    """Mark the cases that CI would run as ``slow``, except for a fixed sample."""
-    in_ci = [
-        case
-        for case in cases
-        if case.get_closest_marker("ci") and not case.get_closest_marker("slow")
-    ]
-    random.Random(cases[0].originalname).shuffle(in_ci)
-    for case in in_ci[size:]:
-        case.add_marker(pytest.mark.slow)
-
-
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    """Sort the tests, and relax the warnings of GPU tests.
-
-    Tests marked as in ``slow(minutes=5)`` or ``ci(minutes=2)`` run first, so that no
-    worker is still busy with one when the others finish. The rest keep their order, and
-    so share fixtures. In tests marked ``gpu``, another package's warning is no error.
-    """
+    """In tests marked ``gpu``, let another package's warning be no error."""
     ignored = [x for x in config.getini("filterwarnings") if x.startswith("ignore")]
     for item in items:
         if item.get_closest_marker("gpu"):
             item.add_marker(pytest.mark.filterwarnings(*GPU_WARNINGS, *ignored))
-    items.sort(key=_minutes, reverse=True)
-
-
-def _minutes(item: pytest.Item) -> float:
-    """Return the duration that a test is marked with; 0 if it takes seconds."""
-    marks = (mark for mark in item.iter_markers() if mark.name in ("ci", "slow"))
-    return max((mark.kwargs.get("minutes", 0) for mark in marks), default=0)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -25,7 +25,7 @@ jobs:
       - name: Check and test
         run: bash .ci/run
 
-  slow:
+  system:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-latest
     timeout-minutes: 360
@@ -36,8 +36,8 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version-file: .python-version
-      - name: Run the slow tests
-        run: make slow
+      - name: Run the system tests
+        run: make system
       - name: Check that the generated federations catch inserted faults
         run: .venv/bin/python -m tests.generated.faults
 
@@ -56,7 +56,7 @@ jobs:
           OMP_NUM_THREADS: "1"
         run: |
           python -m pip install -e ".[dev]"
-          python -m pytest --numprocesses logical --dist loadfile
+          python -m pytest --numprocesses logical --dist worksteal
 
   test:
     strategy:

@@ -42,7 +42,7 @@ def find_failure(fault: dict[str, str] | None, count: int) -> str | None:
 
 
 def _find_failed_test(path: str, copy: str) -> str | None:
-    command = [sys.executable, "-m", "pytest", "-q", "--exitfirst", "-m", "", path]
+    command = [sys.executable, "-m", "pytest", "-q", "--exitfirst", path]
     output = subprocess.run(command, cwd=copy, capture_output=True, text=True).stdout
     return next(iter(re.findall(r"^FAILED (\S+)", output, re.MULTILINE)), None)
 

@@ -86,7 +86,6 @@ def test_settings_do_not_change_a_compressor(compressor: fll.Compressor) -> None
     assert read_generators() == generators
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["default-grid", "default-shards", "consensus"])
 def test_settings_do_not_change_a_run(name: str) -> None:
     with use_unusual_settings():
@@ -95,7 +94,6 @@ def test_settings_do_not_change_a_run(name: str) -> None:
 
 
 @pytest.mark.parametrize(("still_flushes", "step"), [(True, 1e-40), (False, 1.0)])
-@pytest.mark.quick_cases("True-1e-40")
 def test_a_client_that_flushes_subnormals_holds_the_same_reference(
     still_flushes: bool, step: float
 ) -> None:

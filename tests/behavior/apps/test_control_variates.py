@@ -20,8 +20,6 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import partition_of, record_of
 from tests.support.sources import ROOT
 
-pytestmark = pytest.mark.slow
-
 NUM_CLIENTS, NUM_ROUNDS, SHAPE, STEPS, LR = 4, 13, (20, 30), 10, 0.2
 #: Unlike `SHAPE`, this is large enough for a lossy downlink.
 LARGE_SHAPE = 100, 300

@@ -10,8 +10,6 @@ from fl_lowrank.strategies import Compressed
 from tests.support.random_arrays import noise
 from tests.support.small_runs import app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 SHAPE = 100, 80
 
 

@@ -146,11 +146,6 @@ def test_the_guide_advises_the_spec_strings_of_the_benchmark():
 
 @both_apis
 @pytest.mark.parametrize("family", FAMILIES)
-@pytest.mark.quick_cases(
-    "low-rank-train_with_messages",
-    "sparse dithering-train_with_messages",
-    "importance-train_with_legacy_api",
-)
 def test_each_family_trains(family, train):
     gradients = [Mock(wraps=build_manuals_gradient(i)) for i in range(NUM_CLIENTS)]
     model, strategy = train(UPLINKS[family], gradients.__getitem__)
@@ -167,7 +162,6 @@ def test_each_family_trains(family, train):
 
 
 @both_apis
-@pytest.mark.ci
 def test_own_gradient_function_may_omit_frozen_and_tied_arrays(train):
     def build_gradient(client):
         def gradient(arrays, message, context):
@@ -188,7 +182,6 @@ def test_own_gradient_function_may_omit_frozen_and_tied_arrays(train):
 
 @both_apis
 @pytest.mark.parametrize("num_good_calls", [0, 2 * NUM_CLIENTS])
-@pytest.mark.quick_cases("0-train_with_messages", "6-train_with_legacy_api")
 def test_failure_of_the_gradient_function_is_reported_as_such(train, num_good_calls):
     calls = []
 

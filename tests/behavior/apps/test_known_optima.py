@@ -18,8 +18,6 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.list_apps import check_ledger
 from tests.support.small_runs import app_of, partition_of, record_of
 
-pytestmark = pytest.mark.ci
-
 NUM_CLIENTS, NUM_ROUNDS, SIZE = 6, 20, 400
 Arrays = dict[str, np.ndarray]
 
@@ -234,7 +232,6 @@ APPS: dict[str, tuple[type[FedAvg], Client, ArrayRecord, ErrorMetric]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", APPS)
 def test_the_app_reaches_its_optimum(name: str) -> None:
     make, client, arrays, measure_error = APPS[name]
@@ -267,7 +264,6 @@ def test_the_app_reaches_its_optimum(name: str) -> None:
     assert compressed_error < 0.1, f"{compressed_error:.4f}, plain {plain:.4f}"
 
 
-@pytest.mark.slow
 def test_ef21_supports_a_strategy_that_keeps_each_clients_last_model() -> None:
     """With ``ef`` the error of a client's last reply would stay in the mean forever."""
     optima = (

@@ -52,7 +52,6 @@ def test_loop_may_overwrite_its_model_before_replies_arrive() -> None:
     assert relative_error(reply.content["arrays"]["w"].numpy(), OPTIMA[0]) < 0.02
 
 
-@pytest.mark.ci
 def test_site_with_nearly_all_data_is_not_rejected() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         rate = 0.5 if partition == 0 else 1e-5
@@ -62,7 +61,6 @@ def test_site_with_nearly_all_data_is_not_rejected() -> None:
     assert relative_error(fit(app, 3), OPTIMA[0] * 7 / 8) < 0.02
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("wraps_grid", [False, True])
 def test_site_with_new_data_for_a_converged_model_is_not_rejected(
     wraps_grid: bool,
@@ -81,7 +79,6 @@ def test_site_with_new_data_for_a_converged_model_is_not_rejected(
     assert relative_error(result.arrays["w"].numpy(), expected) < 0.02
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "stalls"),
     [
@@ -100,7 +97,6 @@ def test_error_floor_is_reported_once(settings: dict[str, str], stalls: bool) ->
     assert sum('feedback="efdiana"' in line for line in lines) == stalls
 
 
-@pytest.mark.slow
 def test_a_random_walk_is_not_reported_as_an_error_floor() -> None:
     noise = np.random.default_rng(1)
     app = app_of(lambda arrays, _: {"w": arrays["w"] + noise.normal(size=SIZE)})
@@ -109,7 +105,6 @@ def test_a_random_walk_is_not_reported_as_an_error_floor() -> None:
     assert not any("error floor" in line for line in lines)
 
 
-@pytest.mark.ci
 def test_log_names_the_arrays_that_the_downlink_does_not_compress() -> None:
     """In split learning, messages with a model alternate with those with gradients."""
     random = np.random.default_rng(2)

@@ -9,8 +9,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import quadratic_app, record_of, train
 
-pytestmark = pytest.mark.ci
-
 ARRAYS = record_of(x=np.arange(1000.0))
 SIZE = len(ARRAYS["x"].data)
 

@@ -36,7 +36,6 @@ def test_the_strategy_may_turn_integers_into_fractions():
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("missing", [np.nan, np.inf])
-@pytest.mark.quick_cases("nan-message", "inf-legacy")
 def test_a_custom_strategy_gets_missing_values(api, missing):
     def report(model, client, _):
         x = draw(client) + 5.0
@@ -55,7 +54,6 @@ def test_a_custom_strategy_gets_missing_values(api, missing):
 @pytest.mark.parametrize(
     ("base", "rows"), [(FedAvg, 1), (FedMedian, 1), (Overriding, None)]
 )
-@pytest.mark.quick_cases("FedMedian-1")
 def test_other_replies_with_nan_are_refused(base, rows):
     def diverge(model, client, round_):
         model = take_step(model, client, round_)
@@ -74,7 +72,6 @@ def test_float64_replies_to_a_placeholder_stay_exact():
 
 
 @pytest.mark.parametrize("base", [FedAvg, FedAdam])
-@pytest.mark.quick_cases("FedAdam")
 def test_float32_replies_to_a_placeholder_return_to_the_preset(base):
     run = Federation({"w": np.zeros((72, 64), np.float32)}, base=base).run(2)
     assert run.list_rounds(lambda request: request.codec == "identity()") == [1]
@@ -92,7 +89,6 @@ def test_a_start_from_zeros_costs_no_whole_model(api):
     assert found.ledger.round(1)["bytes_down"] < 1000
 
 
-@pytest.mark.ci
 def test_arrays_that_join_a_legacy_model_are_compressed():
     def fit(model, *key):
         weights, mean = (
@@ -171,7 +167,6 @@ def verify_checksums(failing=(), **options):
 
 
 @pytest.mark.parametrize("way", ["Compressed", "grid", "resumed"])
-@pytest.mark.quick_cases("Compressed")
 def test_a_single_strict_client_gets_exact_models(way, tmp_path):
     run, trained = verify_checksums()
     path = tmp_path / "run.ckpt" if way == "resumed" else None
@@ -181,21 +176,18 @@ def test_a_single_strict_client_gets_exact_models(way, tmp_path):
     assert trained == [3, 4, 5, 6, 8, 9]
 
 
-@pytest.mark.ci
 def test_the_step_ahead_alone_can_make_a_model_approximate():
     run, trained = verify_checksums()
     run.run(6, downlink=None)
     assert trained == [1, 4, 5, 6]
 
 
-@pytest.mark.ci
 def test_exact_models_stop_if_they_do_not_help():
     run, _ = verify_checksums(failing=range(1, 6))
     run.run(5)
     assert run.list_rounds(lambda request: "ahead" not in request.feedback) == [3]
 
 
-@pytest.mark.ci
 def test_a_single_strict_client_of_the_legacy_api_gets_exact_models():
     trained, models = [], [draw(0)]
 
@@ -214,7 +206,6 @@ def test_a_single_strict_client_of_the_legacy_api_gets_exact_models():
     assert trained == [3, 4, 5, 6]
 
 
-@pytest.mark.ci
 def test_the_savings_return_after_two_separate_failures_of_all_clients():
     def step(model, client, round_):
         if round_ in {1, 7}:
@@ -241,7 +232,6 @@ def test_the_default_feedback_of_robust_strategies(base, settings, expected):
     assert run.requests[1, 0].feedback.startswith(expected)
 
 
-@pytest.mark.ci
 def test_krum_resumes_with_the_error_feedback_of_an_earlier_default(tmp_path):
     path = tmp_path / "run.ckpt"
     run = Federation(base=Krum).run(1, feedback="ef", checkpoint=path)

@@ -24,8 +24,6 @@ from tests.support import legacy_runs as legacy
 from tests.support.platforms import posix_only
 from tests.support.small_runs import app_of
 
-pytestmark = pytest.mark.ci
-
 #: Compressors that are fast, and exact for the values of these tests.
 HALF = {"uplink": "f16()", "downlink": "f16()"}
 

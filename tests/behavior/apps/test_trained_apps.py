@@ -2,7 +2,6 @@
 
 import math
 from dataclasses import replace
-from statistics import fmean
 
 import pytest
 from torch import nn
@@ -42,22 +41,12 @@ def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
     assert score.total > 2 or APPS[name].form == "evaluation"
 
 
-@pytest.mark.slow(minutes=2)
-def test_a_noisy_app_has_the_loss_of_plain_flower_on_average() -> None:
-    scores = [score_app(APPS[NOISY], seed) for seed in range(100, 105)]
-    lines = "\n".join(map(str, scores))
-    assert fmean(score.excess for score in scores) <= MAX_EXCESS, lines
-    assert all(score.total > 2 and not score.failure for score in scores), lines
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["plain", "ef21"])
 def test_uneven_weights_are_found_without_a_residual(feedback: str) -> None:
     score = score_app(APPS["raw everyone untrained message default"], feedback=feedback)
     assert score.is_good, str(score)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1])
 def test_weights_that_become_uneven_are_found(monkeypatch, seed: int) -> None:
     """The first messages hold ordinary weights, so only a delta can show the scales."""
@@ -77,7 +66,6 @@ def test_the_sample_has_every_word() -> None:
     assert set(" ".join([*NAMES, NOISY]).split()) == set(" ".join(APPS).split())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("link", ["uplink", "downlink"])
 def test_a_link_that_sends_too_little_is_noticed(link: str) -> None:
     settings = {"uplink": "identity()", "downlink": None, link: "topk(k=1)"}

@@ -42,8 +42,6 @@ from tests.support.small_runs import (
     with_examples,
 )
 
-pytestmark = pytest.mark.ci
-
 Metrics = dict[str, float | list[float]]
 
 

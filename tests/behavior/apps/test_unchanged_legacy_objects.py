@@ -50,7 +50,6 @@ def run_workflow(grid, strategy, num_rounds, fit_workflow=None):
 
 @DOWNLINKS
 @pytest.mark.parametrize("server", ["Server", "workflow"])
-@pytest.mark.quick_cases("Server-auto", "workflow-None")
 def test_no_object_of_the_legacy_api_changes(server, downlink):
     watch = RecordWatch()
 

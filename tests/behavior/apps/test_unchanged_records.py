@@ -69,11 +69,6 @@ def _both_runtimes(request, monkeypatch):
 @pytest.mark.usefixtures("_both_runtimes")
 @DOWNLINKS
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "FedBuff"])
-@pytest.mark.quick_cases(
-    "simulated-Compressed-None",
-    "deployed-CompressedGrid-auto",
-    "simulated-FedBuff-auto",
-)
 def test_no_record_of_the_message_api_changes(front_end, downlink):
     watch = RecordWatch()
     app = app_of(take_step, [watch.outer_mod, CompressionMod(), watch.inner_mod])

@@ -24,7 +24,6 @@ def test_only_a_large_share_is_restored(share, restored):
     np.testing.assert_allclose(mean["w"].numpy(), expected, atol=0.02)
 
 
-@pytest.mark.slow
 def test_nearly_solved_regression_has_the_loss_of_plain_flower():
     generator = torch.Generator().manual_seed(0)
     x, truth, noise = (

@@ -67,7 +67,6 @@ def errors(number, feedback: str, memory: str) -> list[float]:
     return [error / found[0] for error in found]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feedback", "memory"), [("ef", "sum"), ("ef21", "sum"), ("ef21", "per-node")]
 )
@@ -77,7 +76,6 @@ def test_error_feedback_is_stable_when_example_counts_vary(
     assert max(errors(varying, feedback, memory)[1:]) < 1.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [shrinking, growing])
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_scaling_all_example_counts_changes_nothing(number, feedback: str) -> None:
@@ -123,7 +121,6 @@ def distance_to_plain(name: str) -> float:
     return np.mean([distance(*models[round_]) for round_ in range(31, 41)])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGES)
 def test_changing_example_counts_add_little_error(name) -> None:
     assert distance_to_plain(name) < 1.2 * distance_to_plain("nothing")
@@ -156,7 +153,6 @@ def test_new_clients_are_weighted_by_their_reported_examples() -> None:
     assert distance(*found) < 1e-6
 
 
-@pytest.mark.slow
 def test_a_client_whose_dataset_shrinks_soon_loses_weight() -> None:
     """In plain Flower, the weight changes immediately."""
 
@@ -179,7 +175,6 @@ class CustomMean(FedAvg):
 
 
 @pytest.mark.parametrize("make", [FedAvg, FedMedian, CustomMean])
-@pytest.mark.quick_cases("FedAvg")
 def test_a_client_may_have_no_examples_in_a_round(make: type[FedAvg]) -> None:
     """Its weight in a weighted mean is zero, but other strategies may use its model."""
 
@@ -215,7 +210,6 @@ def test_clients_may_reply_without_a_model() -> None:
     assert distance(plain, compressed) < 1e-6
 
 
-@pytest.mark.slow
 def test_moments_tolerate_changing_example_counts() -> None:
     losses = []
     for number in (lambda p, _: num_examples(p), varying, shrinking):
@@ -290,7 +284,6 @@ class Perturbed(PerClient):
         return {"w": self.model["w"] + np.float32(1.0 if place % 2 else -1.0)}
 
 
-@pytest.mark.slow
 def test_a_lost_update_is_not_sent_again() -> None:
     """The client's next update covers the same ground, so resending would overshoot."""
     final_models = []
@@ -306,7 +299,6 @@ def test_a_lost_update_is_not_sent_again() -> None:
     np.testing.assert_allclose(final_models[1], final_models[0], rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_clients_may_be_sent_different_models() -> None:
     plain, compressed = plain_and_compressed(Perturbed, num_rounds=8)
     assert distance(plain, compressed) < 1e-5
@@ -359,7 +351,6 @@ class HeteroFL(PerClient):
         return record_of(w=(total / count).astype(np.float32)), MetricRecord()
 
 
-@pytest.mark.slow
 def test_weak_clients_may_train_a_narrower_model() -> None:
     def step(arrays: Arrays, partition: int) -> Arrays:
         target = np.arange(len(arrays["w"]), dtype=np.float32) + partition
@@ -385,7 +376,6 @@ class Blocks(FedAvg):
 
 
 @pytest.mark.parametrize("settings", LOSSLESS)
-@pytest.mark.quick_cases("ef")
 def test_each_round_may_train_other_arrays(settings) -> None:
     names = ("common", *(f"block{i}" for i in range(4)))
     plain, compressed = plain_and_compressed(
@@ -412,7 +402,6 @@ class Adding(FedAvg):
         return record_of(w=self.model + arrays["w"].numpy()), metrics
 
 
-@pytest.mark.slow
 def test_clients_may_reply_with_deltas_instead_of_models() -> None:
     """Deltas are detected after two rounds, and then compressed like other updates."""
     rng = np.random.default_rng(0)
@@ -471,7 +460,6 @@ class Lottery(FedAvg):
         return record_of(w=(total / kept).astype(np.float32)), MetricRecord()
 
 
-@pytest.mark.slow
 def test_clients_may_prune_different_entries() -> None:
     """Pruned entries must arrive as 0, or they bias the other clients' mean."""
 
@@ -499,7 +487,6 @@ class Prototypes(FedAvg):
         return record_of(w=np.sum(found, 0) / known[:, None]), MetricRecord()
 
 
-@pytest.mark.slow
 def test_constant_replies_do_not_accumulate_error() -> None:
     """Each client sends the same prototypes in every round."""
     classes = np.random.default_rng(0).normal(size=(NUM_NODES, 8)).astype(np.float32)
@@ -534,7 +521,6 @@ def observed(arrays: Arrays, partition: int) -> Arrays:
     return {"w": arrays["w"] + 1, "low": low}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["masks", "infinite numbers"])
 def test_masks_and_observed_ranges_arrive_without_delay(name: str) -> None:
     w = np.zeros(400, np.float32)

@@ -25,8 +25,6 @@ from fl_lowrank.runtime.blocks import Block
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 
-pytestmark = pytest.mark.ci
-
 NUM_CLIENTS, NUM_ARRAYS, SHAPE = 2, 3, (200, 300)
 
 

@@ -22,8 +22,6 @@ from tests.support.small_runs import (
     quadratic_app,
 )
 
-pytestmark = pytest.mark.ci
-
 Runner = Callable[..., tuple[Result, Ledger]]
 TOPK = "*: topk(fraction=0.3)"
 
@@ -55,7 +53,6 @@ RUNNERS: dict[str, Runner] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("runner", RUNNERS.values(), ids=RUNNERS)
 def test_moments_and_downlink_match_a_built_in_strategy(runner: Runner) -> None:
     """With a lossless uplink, the model is the same and the downlink is compressed."""
@@ -78,7 +75,6 @@ def test_moments_and_downlink_match_a_built_in_strategy(runner: Runner) -> None:
     assert models < 0.7 * (row["bytes_down_dense"] - row["bytes_down_dense_moments"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.parametrize("runner", RUNNERS.values(), ids=RUNNERS)
 def test_a_restart_keeps_feedback_state_and_ledger(

@@ -23,8 +23,6 @@ from tests.support.list_apps import (
     average,
 )
 
-pytestmark = pytest.mark.ci
-
 SHAPES = (64, 96), (96,), (96, 96), (96,), (96, 96), (96,)
 both_apis = pytest.mark.parametrize("api", APIS)
 #: Suffices where the plans depend neither on a long history nor on a majority.
@@ -92,7 +90,6 @@ def test_large_masks_are_lossless_and_the_log_says_why(api, size, dtype):
     assert "masks of secure aggregation" in table
 
 
-@pytest.mark.slow
 @both_apis
 def test_moderate_masks_get_the_bytes_that_the_error_limit_needs(api):
     plain, found = ListApp(INITIAL, add_masks(0.3), num_rounds=18).compare(api)
@@ -173,7 +170,6 @@ def test_the_mean_is_right_if_one_client_sends_an_array_exactly(pruning_client):
     np.testing.assert_allclose(found, np.mean(trained, 0), atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "step",
     [lambda *seed: draw(4), lambda *seed: [0.01 * np.sign(x) for x in draw(*seed)]],
@@ -270,7 +266,6 @@ def test_the_initial_arrays_do_not_determine_later_plans(api, first):
     assert not [warning for warning in found.warnings if "wrap the server" in warning]
 
 
-@pytest.mark.slow
 def test_a_large_model_may_follow_a_placeholder():
     large = np.random.default_rng(0).standard_normal(1_200_000, np.float32)
     app = ListApp([np.zeros(1)], lambda *_: [large], num_rounds=1)
@@ -333,7 +328,6 @@ def test_an_array_with_a_custom_serialization_passes_unchanged(tmp_path):
     assert resumed.last_model["own"] == opaque(3)
 
 
-@pytest.mark.slow
 @both_apis
 def test_a_hyperparameter_in_the_model_arrives_exactly_and_costs_nothing(api):
     def value(round_: int) -> np.ndarray:
@@ -370,7 +364,6 @@ def test_pruned_entries_stay_zero_and_the_others_are_compressed(api):
     assert min(map(found.ledger.compute_ratio, ("up", "down"))) > 8
 
 
-@pytest.mark.slow
 @both_apis
 def test_compression_returns_when_pruning_ends(api):
     plain, found = ShortApp(INITIAL, prune_until(1)).compare(api)

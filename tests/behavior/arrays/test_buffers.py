@@ -15,8 +15,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 COARSE = "*: topk(k=1)"  # drops nearly all of each array that it compresses
 
 INITIAL: dict[str, np.ndarray] = {

@@ -9,8 +9,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, record_of
 
-pytestmark = pytest.mark.ci
-
 WEIGHTS = np.random.default_rng(0).normal(size=2000).astype(np.float32)
 APP = app_of(lambda arrays, partition: {"w": 0.9 * arrays["w"]})
 

@@ -40,7 +40,6 @@ def test_squares_that_look_like_a_delta_stay_non_negative():
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
-@pytest.mark.quick_cases("ef")
 def test_clipped_deltas_stay_in_their_range_and_lose_nothing(feedback):
     def clip(client, round_):
         return (0.01 * (draw(5) + draw(client, round_))).clip(-0.007, 0.007)

@@ -65,7 +65,6 @@ class KeepingClient(DownlinkClient):
 @pytest.mark.parametrize(
     "returned", [pytest.param(FIRST, id="first"), FIRST.astype(np.float64, order="F")]
 )
-@pytest.mark.quick_cases("first-1")
 def test_first_copy_is_unchanged_after_later_messages_from_zeros(
     purpose: int, returned: np.ndarray, tmp_path: Path
 ) -> None:
@@ -142,7 +141,6 @@ def run_legacy_api(clients, model):
 
 
 @pytest.mark.parametrize("run", [run_message_api, run_legacy_api])
-@pytest.mark.quick_cases("run_message_api")
 def test_refinement_neither_moves_the_backbone_nor_costs_uplink_bytes(run) -> None:
     costs = []
     for copy in (0, -1):

@@ -10,8 +10,6 @@ from flwr.serverapp.strategy import FedAvg
 from fl_lowrank.strategies import Compressed
 from tests.support.small_runs import Arrays, Overriding, app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 RNG = np.random.default_rng(0)
 #: Uniform weights, as PyTorch initializes them: quantization repeats their extremes.
 UNIFORM = RNG.uniform(-0.1, 0.1, size=(2, 128, 100)).astype(np.float32)
@@ -77,7 +75,6 @@ def test_frozen_layers_and_unused_rows_are_unchanged_in_any_client_dtype(
     assert np.abs(final["head"][:64] - head[:64]).mean() > 0.01
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("other", ["frozen", "lossless"])
 def test_the_size_target_counts_only_the_quantized_tensors(other: str) -> None:
     """If the target included a frozen layer, updates would grow in every round."""

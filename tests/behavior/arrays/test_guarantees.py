@@ -5,7 +5,7 @@ import pytest
 
 from tests.support.list_apps import APIS, ListApp, average
 
-pytestmark = [pytest.mark.ci, pytest.mark.parametrize("api", APIS)]
+pytestmark = pytest.mark.parametrize("api", APIS)
 
 
 def normal(shape, *seed):

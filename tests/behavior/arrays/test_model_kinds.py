@@ -39,8 +39,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 
 def test_a_zero_learning_rate_changes_neither_model_nor_residuals() -> None:
     """Schedules often start or end at zero."""
@@ -118,7 +116,6 @@ def test_constant_and_exact_arrays_may_hold_nan_and_infinity(
     np.testing.assert_allclose(result.arrays["w"].numpy(), 3.0, rtol=1e-5)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("downlink", [None, "ecsq(nmse=0.01)"])
 def test_complex_weights_are_trained(downlink: str | None) -> None:
     target = np.exp(1j * np.arange(600)).astype(np.complex64).reshape(20, 30)
@@ -134,7 +131,6 @@ def test_complex_weights_are_trained(downlink: str | None) -> None:
     assert np.abs(result.arrays["w"].numpy() - target).max() < 0.05
 
 
-@pytest.mark.slow
 def test_frozen_integers_are_sent_once() -> None:
     """An example is the quantized base model under an adapter."""
     base = np.random.default_rng(0).integers(-127, 128, 50_000).astype(np.int8)
@@ -197,7 +193,6 @@ def test_dp_noise_is_scaled_by_the_number_of_successful_replies(
     assert private.num_sampled_clients == 8
 
 
-@pytest.mark.slow
 def test_flowers_mods_may_wrap_compression_mod() -> None:
     """A client without its state recovers, although an outer mod reads its reply."""
     grid = LoopbackGrid(quadratic_app([message_size_mod, CompressionMod()]), 4)
@@ -264,7 +259,6 @@ def test_a_positive_bias_keeps_its_residual_when_it_turns_lossless() -> None:
     np.testing.assert_allclose(found, sum(moves), atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1.0, -0.5])
 def test_partly_zero_deltas_are_compressed(factor: float) -> None:
     """The zero gradients of pixels that are always black do not indicate pruning."""

@@ -10,8 +10,6 @@ from fl_lowrank.strategies import CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.random_arrays import noise
 
-pytestmark = pytest.mark.ci
-
 
 def wrap(w):
     return Array(str(w.dtype), w.shape, "numpy.ndarray", w.tobytes())

@@ -19,7 +19,6 @@ def train_head(model, client, round_):
 
 @pytest.mark.parametrize("stop", [None, 2])
 @pytest.mark.parametrize("base", [FedAvg, FedAdam])
-@pytest.mark.quick_cases("FedAdam-None")
 def test_a_late_site_does_not_upload_its_backbone(base, stop, tmp_path):
     run = Federation(FIRST, train_head, base=base, num_clients=4)
     run.sample = lambda round_: (0, 1) if round_ < 3 else (1, 2, 3)
@@ -50,7 +49,6 @@ SIMILAR = FIRST | {"backbone": FIRST["backbone"] + 1e-5 * draw(2)}
     ],
 )
 @pytest.mark.parametrize("over_grid", [False, True], ids=["strategy", "loop"])
-@pytest.mark.quick_cases("strategy-same round, first", "loop-similar, later")
 def test_no_site_gets_the_fingerprint_of_another_model(
     second, other, over_grid, monkeypatch
 ):

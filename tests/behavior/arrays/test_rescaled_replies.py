@@ -55,7 +55,6 @@ def measure_error(run, expected):
 
 @pytest.mark.parametrize("over_grid", [False, True], ids=["strategy", "loop"])
 @pytest.mark.parametrize("shares", [(0.25, 0.75), (0.5, 0.5)], ids=["unequal", "equal"])
-@pytest.mark.quick_cases("unequal-strategy")
 def test_rescaled_weights_arrive_exactly(shares, over_grid):
     def train(model, client, round_):
         return {"w": shares[client] * train_alone(model["w"], 1)}

@@ -25,8 +25,6 @@ from fl_lowrank.strategies.incoming import reconstruction
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of
 
-pytestmark = pytest.mark.ci
-
 SHAPE, NUM_LAYERS = (96, 64), 4
 NUM_CLIENTS = 3
 UPLINK, DOWNLINK = "waterfill(ratio=0.05)", "waterfill(ratio=0.1, nmse=0.3)"
@@ -127,7 +125,6 @@ def test_replies_that_a_strategy_keeps_unread_hold_only_their_arrays(
     assert distances == pytest.approx([0.25] * NUM_CLIENTS, abs=0.1)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="forks the test process")
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_forked_worker_reads_a_reply_after_the_server_used_threads(
@@ -156,7 +153,6 @@ def test_a_forked_worker_reads_a_reply_after_the_server_used_threads(
     assert found == [True]
 
 
-@pytest.mark.slow
 def test_resumed_run_equals_an_uninterrupted_one(tmp_path: Path) -> None:
     whole = compress(FedAdam).start(make_grid(tmp_path), ArrayRecord(START), 4)
     grid, path = make_grid(tmp_path), tmp_path / "checkpoint"
@@ -205,7 +201,6 @@ def test_write_that_ends_between_shards_keeps_the_old_state(
     assert remaining(result.arrays) < 0.01
 
 
-@pytest.mark.slow
 def test_state_written_as_one_shard_is_read_by_shard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

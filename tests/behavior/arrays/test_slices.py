@@ -13,8 +13,6 @@ from fl_lowrank.wire.payloads import TensorLayout
 from tests.support import legacy_runs as legacy
 from tests.support.small_runs import app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 START, CHANGE = np.random.default_rng(0).normal(size=(2, 200, 150)).astype("f")
 TARGET = START + 0.3 * CHANGE
 WIDTHS = 60, 100, 140

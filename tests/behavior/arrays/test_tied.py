@@ -23,8 +23,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 SHAPE = (100, 20)
 NUM_ROUNDS = 4
 Step = Callable[[Arrays, int], Arrays]
@@ -81,7 +79,6 @@ def trained(
     return {name: a.numpy() for name, a in result.arrays.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [

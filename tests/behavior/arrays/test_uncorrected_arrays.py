@@ -30,7 +30,6 @@ def measure_nmse(x, true):
         pytest.param(lambda model, *_: model, "default", 1e-7, 1e-5, id="no training"),
     ],
 )
-@pytest.mark.quick_cases("default")
 def test_a_frozen_array_is_refined_while_others_train(train, preset, least, most):
     run = Federation(INITIAL, train).run(2, preset=preset)
     received = run.received[2, 0]["backbone"]
@@ -38,7 +37,6 @@ def test_a_frozen_array_is_refined_while_others_train(train, preset, least, most
 
 
 @pytest.mark.parametrize("stop", [None, 1])
-@pytest.mark.quick_cases("None")
 def test_a_reloaded_backbone_is_unchanged(stop, tmp_path):
     path = tmp_path / "run.ckpt"
     run = Federation(INITIAL, reload_backbone, base=FedAdam)
@@ -48,7 +46,6 @@ def test_a_reloaded_backbone_is_unchanged(stop, tmp_path):
     assert np.array_equal(run.models[3]["backbone"], INITIAL["backbone"])
 
 
-@pytest.mark.ci
 def test_a_backbone_that_the_server_has_changed_is_pulled_back():
     def shrink(model, round_, _):
         return model | {"backbone": model["backbone"] * (0.98 if round_ == 3 else 1.0)}
@@ -64,7 +61,6 @@ def return_variates(model, client, round_):
 
 
 @pytest.mark.parametrize("stop", [None, 5])
-@pytest.mark.ci
 def test_the_errors_of_variates_do_not_add_up(stop, tmp_path):
     path = tmp_path / "run.ckpt"
     initial = {"w": draw(0), "c": np.zeros_like(draw(0))}
@@ -77,7 +73,6 @@ def test_the_errors_of_variates_do_not_add_up(stop, tmp_path):
     assert 0.0 < np.linalg.norm(sum(errors)) < 1.2 * largest
 
 
-@pytest.mark.ci
 def test_a_second_tower_of_zeros_is_trained_as_precisely_as_the_first():
     """It looks like the control variates of the first."""
 

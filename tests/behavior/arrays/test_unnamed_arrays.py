@@ -76,7 +76,6 @@ class Torch(NumPyClient):
         return arrays_of(self.module), 32, {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("inplace", [False, True])
 def test_statistics_and_counters_arrive_losslessly(inplace):
     def run(wrap, proxies, num_rounds):
@@ -97,7 +96,6 @@ def test_statistics_and_counters_arrive_losslessly(inplace):
     assert model[6] == expected[6]
 
 
-@pytest.mark.slow
 def test_a_strategy_that_returns_float64_costs_no_more_bytes():
     received = set()
 
@@ -112,7 +110,6 @@ def test_a_strategy_that_returns_float64_costs_no_more_bytes():
 
 
 @pytest.mark.parametrize("exact", [0, -3, [0], range(1), "0", np.array([0])])
-@pytest.mark.quick_cases("0_0")
 def test_exact_accepts_indices(exact):
     expected, _ = train(fedavg(), plain(), 1)
     strategy = Compressed(fedavg(), COARSE, exact=exact, downlink=None)
@@ -163,19 +160,16 @@ def measure_variate_error(uplink=COARSE, first_round=1, changes=None, **settings
 @pytest.mark.parametrize(
     "changes", [pytest.param({}, id="default"), {"initial_parameters": None}]
 )
-@pytest.mark.quick_cases("default-1")
 def test_appended_control_variates_are_lossless(first_round, changes):
     assert measure_variate_error(COARSE, first_round, changes) < 1e-5
 
 
-@pytest.mark.slow
 def test_a_rule_compresses_an_appended_array_unless_exact_lists_it():
     rules = f"3: {COARSE}; *: {COARSE}"
     assert measure_variate_error(rules) > 0.1
     assert measure_variate_error(rules, exact=[3]) < 1e-5
 
 
-@pytest.mark.ci
 def test_hundreds_of_appended_arrays_fit_into_a_request():
     variates = list(np.random.default_rng(0).normal(size=(300, 2, 3)).astype("f"))
 
@@ -193,7 +187,6 @@ def test_hundreds_of_appended_arrays_fit_into_a_request():
     np.testing.assert_array_equal(model[3:], variates[::-1])
 
 
-@pytest.mark.slow
 def test_personal_accepts_indices():
     model, _ = train(Compressed(fedavg(), personal=[-1]), wrapped(), 2)
     np.testing.assert_allclose(model[2], initial_model()[2], atol=1e-6)
@@ -222,9 +215,6 @@ ODD_MODELS = {
 
 @pytest.mark.parametrize("returned", ODD_MODELS)
 @pytest.mark.parametrize("sent", ["scalars", "strings", "empty", None])
-@pytest.mark.quick_cases(
-    "scalars-strings", "scalars-empty", "strings-dtypes", "empty-scalars"
-)
 def test_any_list_of_arrays_passes_in_both_directions(sent, returned):
     initial, reply = ODD_MODELS[sent or returned], ODD_MODELS[returned]
 
@@ -267,7 +257,6 @@ def test_an_array_that_resembles_a_float16_array_is_not_rounded(exact):
     np.testing.assert_allclose(model[1], close, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_a_model_may_shrink_after_the_first_round():
     """As when the server starts with a full model, and clients keep their heads."""
 

@@ -13,8 +13,6 @@ from tests.support import legacy_runs as legacy
 from tests.support.instances import list_examples_beyond
 from tests.support.small_runs import app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 RNG = np.random.default_rng(0)
 SHAPES = {"table": (40, 30), "filters": (12, 10, 3, 3), "vector": (1100,)}
 START = {name: RNG.standard_normal(shape, "f4") for name, shape in SHAPES.items()}

@@ -15,8 +15,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 NUM_CLIENTS = 3
 
 
@@ -109,7 +107,6 @@ def test_a_harmful_rule_is_reported_once(
     assert all("exact=[...]" in line and repr(names[-1]) in line for line in warnings)
 
 
-@pytest.mark.slow
 def test_new_arrays_in_replies_are_reported_once() -> None:
     """There is no warning if a rule or ``exact=`` matches the array."""
     warning = "new: 'sum' was not sent to the client"

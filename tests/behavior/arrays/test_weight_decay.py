@@ -77,7 +77,6 @@ def sent(monkeypatch):
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 @pytest.mark.parametrize("strategy", ["FedAvg", "FedAvgM"])
-@pytest.mark.quick_cases("FedAvg-Compressed")
 def test_each_front_end_trains_the_plain_model(front_end, strategy, sent):
     def run(**settings):
         options = {"strategy": strategy, "num_rounds": 6, "seed": 0}
@@ -114,7 +113,6 @@ def test_sampled_clients_deliver_their_decay_at_once_and_almost_for_free():
 
 @pytest.mark.parametrize("strategy", [FedAvg, Overriding])
 @pytest.mark.parametrize("order", ["C", "F"])
-@pytest.mark.quick_cases("C-FedAvg")
 def test_the_mean_weights_factors_like_updates(strategy, order, sent):
     decays, examples = (0.0, 0.02, 0.1), (10, 30, 60)
 
@@ -192,7 +190,6 @@ def test_another_downlink_has_no_factor(sent):
     assert sent["down"] == [{}] * 4
 
 
-@pytest.mark.ci
 def test_secure_aggregation_has_factors_only_in_deltas(sent):
     def work(arrays, client, round_):
         return [0.95 * x for x in legacy_secure.take_steps()(arrays, client, round_)]
@@ -204,7 +201,6 @@ def test_secure_aggregation_has_factors_only_in_deltas(sent):
     assert np.linalg.norm(found - plain) < 0.01 * np.linalg.norm(plain)
 
 
-@pytest.mark.ci
 def test_moments_have_no_factor(sent):
     def create_model():
         torch.manual_seed(0)
@@ -286,7 +282,6 @@ def test_stored_deltas_outlast_a_resume(replays, sent, tmp_path):
 
 
 @pytest.mark.parametrize("share", [0.5, 0.9])
-@pytest.mark.quick_cases("0.9")
 def test_an_undone_downlink_error_is_not_restored_twice(share, sent):
     """Training moves towards a target that shrinks, which looks like decay."""
 

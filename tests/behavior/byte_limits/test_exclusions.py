@@ -43,14 +43,12 @@ def create_fleet(num_usable, num_excluded, config=TOO_LOW):
 
 
 @every_front_end
-@pytest.mark.quick_cases("FedBuff")
 def test_a_run_without_a_usable_node_raises(front_end):
     with pytest.raises(ProtocolError, match=r"no node can take part.*upload limit"):
         create_fleet(0, 3).run(5, front_end, evaluates=False)
 
 
 @every_front_end
-@pytest.mark.quick_cases("CompressedGrid")
 def test_the_fraction_applies_to_the_usable_nodes(front_end):
     """The strategy's minimum counts all eight, and no refusal ends the run."""
     fleet = create_fleet(4, 4)
@@ -65,7 +63,6 @@ def test_the_fraction_applies_to_the_usable_nodes(front_end):
 
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "FedBuff"])
 @pytest.mark.parametrize("returns", [True, False])
-@pytest.mark.quick_cases("True-Compressed")
 def test_a_run_waits_while_its_usable_nodes_are_away(front_end, returns, monkeypatch):
     fleet, clock = create_fleet(2, 2), Clock(monkeypatch)
     end = time.monotonic() + 60.0
@@ -91,7 +88,6 @@ def test_a_run_waits_while_its_usable_nodes_are_away(front_end, returns, monkeyp
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "legacy"])
-@pytest.mark.quick_cases("legacy")
 def test_no_exclusion_weakens_the_noise(front_end):
     fleet = create_fleet(2, 2)
     make_private(fleet, front_end, 4)
@@ -138,7 +134,6 @@ def hold_out(base, select):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "FedBuff"])
-@pytest.mark.quick_cases("Compressed")
 def test_a_strategy_that_filters_the_nodes_trains_the_usable_ones(
     front_end, short_waits
 ):
@@ -211,7 +206,6 @@ def test_the_noise_of_a_strategy_that_yields_is_not_weakened():
 
 @pytest.mark.parametrize("name", SAMPLE_NODES.effects)
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid"])
-@pytest.mark.quick_cases("Compressed-sample_size", "CompressedGrid-grid")
 def test_a_renamed_local_warns_and_raises_only_for_privacy(
     front_end, name, short_waits, caplog
 ):
@@ -264,7 +258,6 @@ def test_a_refusal_after_an_accepted_update_costs_only_its_round(
 
 
 @every_front_end
-@pytest.mark.quick_cases("legacy")
 def test_the_device_is_told_both_limits_and_they_suffice(front_end, caplog):
     fleet = create_fleet(2, 1, {UPLOAD_KEY: 1000, DOWNLOAD_KEY: 1000})
     fleet.run(3, front_end, evaluates=False)
@@ -294,7 +287,6 @@ def test_the_device_is_told_both_limits_and_they_suffice(front_end, caplog):
         pytest.param({}, {"exact": "b1"}, 2, id="other settings"),
     ],
 )
-@pytest.mark.quick_cases("unchanged")
 def test_a_resume_tries_again_only_after_a_change(
     config, settings, num_models, tmp_path
 ):

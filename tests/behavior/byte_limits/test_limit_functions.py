@@ -23,7 +23,6 @@ def read_limits(ledger):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed", "legacy")
 def test_a_function_limits_one_node_as_its_node_config_does(front_end):
     fleet = Fleet({}, upload_limit=limit_site(2), download_limit=limit_site(2))
     assert read_limits(fleet.run(2, front_end, evaluates=False)) == {
@@ -61,7 +60,6 @@ def test_a_failing_function_keeps_its_node_out(result, text):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed", "CompressedGrid")
 def test_a_function_that_varies_ends_the_run(front_end):
     sizes = count(LIMIT)
     fleet = Fleet({}, upload_limit=lambda _: next(sizes))
@@ -70,7 +68,6 @@ def test_a_function_that_varies_ends_the_run(front_end):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid"])
-@pytest.mark.quick_cases("CompressedGrid")
 def test_limits_that_change_now_and_then_end_no_run(front_end):
     fleet = Fleet({}, upload_limit=lambda _: LIMIT + len(fleet.models) // 2)
     fleet.run(7, front_end, evaluates=False)

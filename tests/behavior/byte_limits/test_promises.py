@@ -40,7 +40,6 @@ def test_a_small_store_keeps_the_reference_of_a_limited_client(monkeypatch):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid", "legacy"])
-@pytest.mark.quick_cases("Compressed")
 def test_a_full_disk_costs_one_whole_model_in_ten_rounds(
     front_end, monkeypatch, caplog
 ):
@@ -54,7 +53,6 @@ def test_a_full_disk_costs_one_whole_model_in_ten_rounds(
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "CompressedGrid"])
-@pytest.mark.quick_cases("Compressed")
 def test_restarts_cost_one_whole_model_in_ten_rounds(front_end):
     fleet = Fleet()
 
@@ -72,7 +70,6 @@ def test_restarts_cost_one_whole_model_in_ten_rounds(front_end):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("FedBuff")
 def test_a_round_in_which_all_clients_sit_out_raises(front_end, monkeypatch):
     monkeypatch.setattr(ReferenceStore, "write", lambda *_: {})
     fleet = Fleet()
@@ -82,7 +79,6 @@ def test_a_round_in_which_all_clients_sit_out_raises(front_end, monkeypatch):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed")
 def test_a_node_that_restarts_with_another_limit_gets_it(front_end):
     fleet = Fleet({DOWNLOAD_KEY: 4000})
     fleet.on_round = lambda r: r == 2 and fleet.restart(2, {DOWNLOAD_KEY: 700})
@@ -92,7 +88,6 @@ def test_a_node_that_restarts_with_another_limit_gets_it(front_end):
 
 
 @pytest.mark.parametrize("front_end", ["CompressedGrid", "legacy"])
-@pytest.mark.quick_cases("CompressedGrid")
 def test_a_lost_registration_costs_one_refused_model(front_end):
     faults = ScriptedFaults({(1, 2): Fault(request=LOST)})
     if front_end == "legacy":  # which asks each client in an exchange of its own
@@ -118,7 +113,6 @@ def test_a_key_may_be_spelled_in_any_way(config):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed")
 def test_no_evaluation_counts_while_a_third_is_withheld(front_end, monkeypatch, caplog):
     results = []
     for module in "flwr.serverapp.strategy", "flwr.server.strategy":

@@ -16,7 +16,6 @@ def read_advice(caplog):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed")
 def test_the_usage_and_the_last_line_show_withheld_evaluations(front_end, caplog):
     fleet = Fleet({DOWNLOAD_KEY: 700})
     with caplog.at_level("INFO", "flwr"):

@@ -22,8 +22,6 @@ from tests.support.compared_app import NUM_ROUNDS, Client, build_legacy_strategy
 from tests.support.compared_folders import PYPROJECT, write_app
 from tests.support.local_jobs import run_here
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.fixture(autouse=True)
 def app_in_this_process(tmp_path, tmp_path_factory, monkeypatch):

@@ -5,8 +5,6 @@ import gc
 import io
 import json
 import shlex
-import subprocess
-import sys
 import tempfile
 from dataclasses import replace
 from pathlib import Path
@@ -70,7 +68,6 @@ def run_command(flags, capsys, exit_code=0):
     return output
 
 
-@pytest.mark.quick_cases("strategy")
 @pytest.mark.parametrize("form", ["strategy", "fedbuff", "restarts", "loop", "server"])
 def test_a_short_pilot_fits_each_method_and_leaves_nothing(
     form, records, tmp_path_factory, monkeypatch
@@ -91,7 +88,6 @@ def test_a_short_pilot_fits_each_method_and_leaves_nothing(
         assert 2000 * 0.95 < sum(sent) / len(sent) < 2600  # with metrics and metadata
 
 
-@pytest.mark.ci
 def test_a_further_method_or_size_runs_only_its_rows(records, without_plots):
     first = compare(TOPK, out="report")
     records.clear()
@@ -119,7 +115,6 @@ def test_a_row_that_misses_is_corrected_and_repeated(records, monkeypatch, capsy
     assert capsys.readouterr().err.count("repeating the row") == 1
 
 
-@pytest.mark.ci
 def test_the_size_auto_is_that_of_the_default():
     comparison = compare("auto", TOPK, sizes="auto")
     _, default, topk = comparison.runs
@@ -128,7 +123,6 @@ def test_the_size_auto_is_that_of_the_default():
     assert comparison.measure_message(topk) == pytest.approx(size, rel=0.05)
 
 
-@pytest.mark.ci
 def test_the_downlink_applies_to_the_fitted_rows():
     comparison = compare(TOPK, downlinks=["none"])
     plain, topk = comparison.effects.values()
@@ -175,7 +169,6 @@ def test_a_mistake_is_reported_before_any_run(flags, reason, records, capsys):
     assert not records
 
 
-@pytest.mark.ci
 def test_a_refused_compressor_runs_without_feedback(records, without_plots):
     uplinks = "randk(fraction=0.1)", "randk(fraction=?)", TOPK
     comparison = compare(*uplinks, out="report")
@@ -191,7 +184,6 @@ def test_a_refused_compressor_runs_without_feedback(records, without_plots):
     assert not records
 
 
-@pytest.mark.ci
 def test_each_given_feedback_is_a_row_and_is_never_replaced():
     comparison = compare("randk(k=9)", sizes=(), feedback_methods=["EF", "diana"])
     kinds = {name: x.kind == "failed" for name, x in comparison.verdicts.items()}
@@ -202,7 +194,6 @@ def test_each_given_feedback_is_a_row_and_is_never_replaced():
     assert "randk(k=9), feedback=ef failed" in comparison.format_table("markdown")
 
 
-@pytest.mark.ci
 def test_another_metric_and_own_names_need_no_run(records, capsys, monkeypatch):
     figures = {}
     monkeypatch.setattr(
@@ -225,7 +216,6 @@ def test_another_metric_and_own_names_need_no_run(records, capsys, monkeypatch):
     assert "choose from" in run_command(f"{flags} --metric x", capsys, exit_code=2).err
 
 
-@pytest.mark.ci
 def test_the_apps_own_method_has_its_name_in_the_table(tmp_path_factory):
     config = {"own": str(tmp_path_factory.mktemp("state"))}
     comparison = compare(TOPK, sizes=["1GB"], run_config=config)
@@ -248,36 +238,6 @@ def test_a_pilot_needs_updates_and_fills_the_arrays_that_a_round_omits(tmp_path)
     assert (pilot.overhead, pilot.feedback, len(pilot.updates)) == (70, "ef", 4)
     values = [{k: x.tolist() for k, x in update.items()} for update in pilot.updates[1]]
     assert values == [{"a": [2, 2], "b": [0, 0]}, {"a": [0, 0], "b": [2, 2]}]
-
-
-OWN = """
-from dataclasses import dataclass
-from typing import ClassVar
-from fl_lowrank import TopK
-
-@dataclass(frozen=True)
-class Mine(TopK):
-    name: ClassVar[str] = "mine"
-"""
-
-
-@pytest.mark.slow(minutes=3)
-def test_an_imported_compressor_is_fitted_until_its_file_is_another(tmp_path_factory):
-    def run(path):
-        path.write_text(OWN)
-        flags = "--clients 2 --no-control --out report --uplink-bytes 2kB --format csv"
-        command = [sys.executable, "-m", "fl_lowrank", "compare", *flags.split()]
-        command += "--import", path, "--uplink", "mine(fraction=?)"
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        _, row = csv.DictReader(io.StringIO(done.stdout))
-        assert float(row["message_bytes"]) == pytest.approx(2000, rel=0.05)
-        return done.stderr
-
-    first, second = (tmp_path_factory.mktemp("own") / "mine.py" for _ in range(2))
-    run(first)
-    assert "Reusing 3 finished runs" in run(first)
-    assert "Reusing 2 finished runs" in run(second)
 
 
 def test_an_app_that_exchanges_moments_also_runs_with_plain_flower():

@@ -9,7 +9,7 @@ from fl_lowrank.compare.record import RunRecord
 from fl_lowrank.compare.running.app import App
 from fl_lowrank.compare.running.missed_paths import find_missed_path
 from fl_lowrank.compare.running.workspace import Workspace
-from tests.support.compared_folders import read_files, write_app
+from tests.support.compared_folders import write_app
 
 MISSING = "FileNotFoundError: [Errno 2] No such file or directory: "
 
@@ -82,20 +82,6 @@ def write_project(top, code):
         file.write(f"\nimport pathlib\n{code}\n")
 
 
-@pytest.mark.slow
-def test_all_runs_start_in_the_current_folder(tmp_path, monkeypatch, capsys):
-    code = "open('goal.txt', 'r+').write('new'); pathlib.Path('output').touch()"
-    write_project(tmp_path, code)
-    monkeypatch.chdir(tmp_path)
-    before = read_files(tmp_path)
-    comparison = compare_app("fl", num_clients=2, presets="default", control=False)
-    assert comparison.is_repeatable
-    assert not comparison.list_violations()
-    assert read_files(tmp_path) == before
-    assert "goal.txt, which is only in the current folder" in capsys.readouterr().err
-
-
-@pytest.mark.ci
 def test_an_app_that_fails_in_both_folders_shows_both_errors(tmp_path, monkeypatch):
     write_project(tmp_path, "open('goal.txt').close(); raise ValueError('a bug')")
     monkeypatch.chdir(tmp_path)

@@ -20,8 +20,6 @@ from fl_lowrank.compare.running.pairing import Pairing
 from fl_lowrank.strategies.ledger import Entry
 from fl_lowrank.strategies.reporting.initial_cost import estimate_initial_cost
 
-pytestmark = pytest.mark.ci
-
 START = [np.random.default_rng(0).normal(size=(300, 200)).astype("f")]
 
 

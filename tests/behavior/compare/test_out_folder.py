@@ -2,7 +2,6 @@
 
 import gc
 import json
-import subprocess
 import sys
 from pathlib import Path
 
@@ -304,7 +303,6 @@ def test_only_the_number_of_seeds_is_replaced(given, expected):
     assert "9".join(_split_at_seeds(given.split())) == f"fl-lowrank compare {expected}"
 
 
-@pytest.mark.ci
 def test_kept_runs_give_the_report_of_one_call(tmp_path, tmp_path_factory, monkeypatch):
     def run_job(job, *others):
         return run_here(job, tmp_path_factory.mktemp("run"))
@@ -320,46 +318,3 @@ def test_kept_runs_give_the_report_of_one_call(tmp_path, tmp_path_factory, monke
     second = compare(num_clients=2, seeds=2)
     assert second.runs["default"][0] == first.runs["default"][0]  # with its CPU times
     assert describe(second) == describe(compare(num_clients=2, seeds=2, out=None))
-
-
-SCRIPT = """
-import sys, torch
-from flwr.client import NumPyClient
-from flwr.server.strategy import FedAvg
-from fl_lowrank.compare import compare_app
-
-DATA = torch.ones(3)
-
-class Site(NumPyClient):
-    def get_parameters(self, config):
-        return [DATA.numpy()]
-
-    def fit(self, parameters, config):
-        sys.path.append("../common")
-        import steps
-        return [parameters[0] + steps.SIZE], 1, {}
-
-compare_app(
-    lambda: FedAvg(fraction_evaluate=0), lambda context: Site().to_client(),
-    num_clients=2, num_rounds=1, presets=["default"], control=False, out="report",
-    seeds=1,
-)
-"""
-
-
-@pytest.mark.slow(minutes=3)
-def test_a_script_resumes_until_a_module_outside_its_folder_changes(tmp_path):
-    def run(script):
-        (tmp_path / "work/main.py").write_text(script)
-        options = {"capture_output": True, "text": True}
-        done = subprocess.run([sys.executable, "main.py"], cwd="work", **options)
-        assert done.returncode == 0, done.stderr
-        return done.stderr
-
-    for name in ("work", "common"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "common/steps.py").write_text("SIZE = 1")
-    run(SCRIPT)
-    assert "Reusing 3 finished runs" in run(SCRIPT.replace("seeds=1", "seeds=2"))
-    (tmp_path / "common/steps.py").write_text("SIZE = 2")
-    assert "steps.py). Moved the results" in run(SCRIPT)

@@ -48,7 +48,6 @@ def expected_models(num_rounds: int, period: int = 1) -> np.ndarray:
 
 
 @pytest.mark.parametrize("period", [1, 3])
-@pytest.mark.quick_cases("3")
 def test_consensus_equals_local_steps_and_matrix_mixing(period: int) -> None:
     strategy, app = Consensus(MIXING, period), App()
     result, grid = train(strategy, app, 8)
@@ -106,7 +105,6 @@ def test_the_server_evaluates_the_mean_model() -> None:
 
 
 @pytest.mark.parametrize("evaluate_every", [0, 3])
-@pytest.mark.quick_cases("0")
 def test_run_that_stops_early_is_evaluated(evaluate_every: int) -> None:
     strategy = Consensus(MIXING, evaluate_every=evaluate_every)
     seen = []
@@ -179,7 +177,6 @@ def test_gossip_averages_pairs() -> None:
     assert strategy.relay.edges.totals()["messages"] == 6 * 2 * 3
 
 
-@pytest.mark.slow
 def test_asynchronous_gossip_follows_its_clocks() -> None:
     strategy, app = AsynchronousGossip(CYCLE, (1.0, 1.0, 4.0, 2.0), seed=1), App()
     result, grid = train(strategy, app, 40)
@@ -224,7 +221,6 @@ class FaultWindow(Faults):
         self.faults.shuffle(exchange, direction, arrivals)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "num_rounds"),
     [
@@ -265,7 +261,6 @@ def test_lost_messages_preserve_the_mean(
     assert mixed[-5:] == asked[-5:]
 
 
-@pytest.mark.slow
 def test_state_in_files_survives_crashes(tmp_path: Path) -> None:
     """A crash before Flower saves the Context loses nothing."""
     faults = RandomFaults(
@@ -288,7 +283,6 @@ def test_state_in_files_survives_crashes(tmp_path: Path) -> None:
     assert gap < 1e-6 * np.linalg.norm(expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", [False, True])
 @pytest.mark.parametrize("options", [{}, COMPRESSED], ids=["exact", "compressed"])
 def test_node_rejoins_after_twenty_rounds_offline(
@@ -362,7 +356,6 @@ def disconnect_at(
     return strategy
 
 
-@pytest.mark.slow
 def test_run_survives_a_brief_absence_of_all_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -374,7 +367,6 @@ def test_run_survives_a_brief_absence_of_all_nodes(
     np.testing.assert_allclose(models(strategy), expected_models(8), rtol=1e-5)
 
 
-@pytest.mark.slow
 def test_a_run_ends_if_all_nodes_stay_away(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "_POLL_SECONDS", 0.01)
     app = App()
@@ -398,7 +390,6 @@ def test_error_mentions_nodes_with_an_invalid_partition_id(
         train(Consensus(MIXING, node_timeout=0.1), app, 2, grid)
 
 
-@pytest.mark.slow
 def test_gamma_is_tuned_and_unbiased_compressors_are_shrunk(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -75,13 +75,11 @@ def distance_to_one_model(many: LocalTraining, num_steps: int = 50) -> float:
     return float((many.clients.parameters - found).norm(dim=1).max() / found.norm())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["logistic", "tanh"])
 def test_complete_graph_equals_one_model_with_a_large_batch(model: str) -> None:
     assert distance_to_one_model(LocalTraining(settings(model=model))) <= 1e-6
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["logistic", "tanh"])
 def test_mixing_every_second_step_differs_from_one_model(model: str) -> None:
     """The last mixing is at step 48, so the clients differ after step 49."""
@@ -98,7 +96,6 @@ def images(num_samples: int) -> Dataset:
     return Dataset(x, y, x[:10], y[:10], 10)
 
 
-@pytest.mark.slow
 def test_a_complete_graph_equals_one_convolutional_model_in_float64() -> None:
     many = LocalTraining(
         settings(model="cnn", precision="float64", batch_size=2, lr=0.02), images(400)
@@ -155,14 +152,12 @@ def drift(num_steps: int, changes: Mapping[str, Any], *, pulled: bool) -> float:
 _ROUNDING_ERROR = 6e-8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pulled", [False, True])
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_mixing_does_not_move_the_mean(name: str, pulled: bool) -> None:
     assert drift(100, ALGORITHMS[name], pulled=pulled) < _ROUNDING_ERROR
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["consensus", "gossip"])
 def test_two_thousand_mixing_steps_preserve_the_mean(name: str) -> None:
     found = drift(2000, ALGORITHMS[name], pulled=True)
@@ -171,7 +166,6 @@ def test_two_thousand_mixing_steps_preserve_the_mean(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.quick_cases("consensus")
 def test_every_algorithm_learns(name: str) -> None:
     training = LocalTraining(settings(topology="cycle:4", lr=0.3, **ALGORITHMS[name]))
     for _ in range(60):
@@ -184,7 +178,6 @@ def test_every_algorithm_learns(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.quick_cases("consensus")
 def test_runs_are_reproducible(name: str) -> None:
     first, again = (
         LocalTraining(settings(topology="cycle:4", **ALGORITHMS[name]))
@@ -197,7 +190,6 @@ def test_runs_are_reproducible(name: str) -> None:
     assert torch.equal(first.bytes, again.bytes)
 
 
-@pytest.mark.slow
 def test_negative_weights_converge() -> None:
     """The fastest mixing weights of this graph include negative ones."""
     training = LocalTraining(
@@ -261,7 +253,6 @@ def test_counted_bytes_match_the_messages() -> None:
     assert packed.measure()["bytes_uncompressed"] == 32 * message
 
 
-@pytest.mark.slow
 def test_statistics_are_mixed_and_stay_positive() -> None:
     """Negative mixing weights must not make a variance negative."""
     training = LocalTraining(
@@ -287,7 +278,6 @@ def test_statistics_are_mixed_and_stay_positive() -> None:
     assert float(variances.min()) > 0
 
 
-@pytest.mark.slow
 def test_statistics_can_be_recomputed() -> None:
     accuracies = {}
     for choice in ("mixed", "recomputed"):

@@ -58,7 +58,6 @@ def set_huge_values(reply: Message, number: int) -> None:
             record["w"] = Array(np.full_like(record["w"].numpy(), value))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_diverged_models_are_rejected(name: str) -> None:
     """Their differences would overflow, and ruin every node's model."""
@@ -86,7 +85,6 @@ def change_metrics(change: Callable[[MetricRecord], None]) -> Any:
 
 
 @pytest.mark.parametrize("value", [1e200, -1e308, np.inf, np.nan, 2**62])
-@pytest.mark.quick_cases("1e+200")
 def test_overflowing_metric_does_not_end_the_run(value: float) -> None:
     mod = change_metrics(lambda record: record.update(error=value, loss=value))
     app = App(mods=[ConsensusMod(), mod])
@@ -143,7 +141,6 @@ def test_each_failure_of_a_node_is_logged() -> None:
     assert all(line.startswith("Consensus: partition-1: ") for line in errors)
 
 
-@pytest.mark.slow
 def test_periods_that_prevent_mixing_cause_a_warning() -> None:
     for periods, num_rounds, expected in (
         ((7, 11, 13, 17), 70, 1),
@@ -202,7 +199,6 @@ def test_two_spellings_of_a_partition_are_not_one_vertex() -> None:
     assert {node for node, _ in app.taken} == set(range(NUM_NODES))
 
 
-@pytest.mark.slow
 def test_public_copies_are_bitwise_equal_on_server_and_nodes() -> None:
     """This also holds if one float64 array makes the server's rows float64."""
     app = ClientApp(mods=[ConsensusMod()])

@@ -14,13 +14,11 @@ from simulations.config import Settings, default_run_config
 from simulations.decentralised.driver import LocalTraining
 from simulations.errors import SimulationError
 from simulations.report.main import write_report
-from simulations.runner.superlink import LocalSuperLink
 from simulations.server_app import run_federated
 from simulations.storage.results import Round, RunFolder
 from tests.support.simulation_runs import (
     ROUNDED,
     decentralised_in_process,
-    decentralised_on_ray,
 )
 
 COMMON = "--train-samples 240 --batch-size 8 --device cpu"
@@ -51,7 +49,6 @@ def in_one_process(text: str) -> tuple[LocalTraining, Round]:
     return training, training.measure()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_loopback_and_one_process_agree(name: str) -> None:
     text = CASES[name]
@@ -80,7 +77,6 @@ def test_loopback_and_one_process_agree(name: str) -> None:
     assert 0 <= metrics["bytes"] - measured["bytes"] <= spare
 
 
-@pytest.mark.slow
 def test_run_writes_results_that_the_report_can_read(tmp_path: Path) -> None:
     text = "--model logistic --topology complete:3 --epochs 2 --batch-size 40"
     settings = settings_for(text, out=str(tmp_path / "run" / "seed-0"))
@@ -98,7 +94,6 @@ def test_run_writes_results_that_the_report_can_read(tmp_path: Path) -> None:
     assert (tmp_path / "curves.png").stat().st_size > 0
 
 
-@pytest.mark.slow
 def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     for steps in (3, 7):
         text = f"--model logistic {TOPK} --max-steps {steps}"
@@ -126,17 +121,3 @@ def test_invalid_decentralised_arguments_are_rejected(text: str, message: str) -
     settings = Settings.from_run_config(run_config)
     with pytest.raises(SimulationError, match=message):
         run_federated(LoopbackGrid(app, 4), settings)
-
-
-@pytest.mark.slow
-def test_flwr_run_on_ray_agrees_with_one_process(tmp_path: Path) -> None:
-    text = (
-        "--model digits-cnn --max-steps 3 --topology torus:3x4 "
-        f"--train-periods 1,1,2,2 {TOPK}"
-    )
-    with LocalSuperLink(tmp_path / "superlink.log") as link:
-        (entry,) = decentralised_on_ray(link, f"{COMMON} {text}", 12, tmp_path)
-    _, measured = in_one_process(text)
-    same = measured.keys() - ROUNDED
-    assert {k: entry[k] for k in same} == {k: measured[k] for k in same}
-    assert entry["loss"] == pytest.approx(measured["loss"], rel=1e-4)

@@ -35,7 +35,6 @@ def coalescing(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return spy
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -1,29 +1,22 @@
 """Restarts of real processes cost bytes, never rounds. ``pytest -s`` shows both."""
 
-import json
 import shutil
 import subprocess
-from collections.abc import Callable
-from contextlib import ExitStack
-from itertools import pairwise
 from pathlib import Path
 
-import psutil
 import pytest
 
-from simulations.runner.local import free_port
 from simulations.runner.superlink import CONNECTION
 from tests.deployment import restarting
 from tests.deployment.federation import REPOSITORY, Federation
-from tests.deployment.node import TIMEOUT_SECONDS, wait_for
-from tests.deployment.restarting import NUM_CLIENTS, NUM_ROUNDS
-from tests.support.legacy_entry_points import started
+from tests.deployment.restart_runs import (
+    check_evaluations,
+    check_rounds,
+    run_with_restarts,
+)
+from tests.deployment.restarting import NUM_CLIENTS
 
 pytestmark = pytest.mark.timeout(1800)
-
-#: The first rounds after client 0 has lost its state, client 1 has restarted with its
-#: state, and the server has resumed.
-DELETED, RESTARTED, RESUMED = 3, 5, 6
 PROJECT = """
 [project]
 name = "restarting"
@@ -36,76 +29,6 @@ config = {{ folder = "{folder}" }}
 """
 
 
-def run_with_restarts(
-    folder: Path,
-    start_server: Callable[[], subprocess.Popen],
-    state_folder: Path,
-    restart_client: Callable[[], None],
-) -> None:
-    """Delete a state, restart a client, and kill the server before a checkpoint."""
-    faults = {
-        folder / f"pause-{DELETED - 1}": lambda pid: shutil.rmtree(state_folder),
-        folder / f"pause-{RESTARTED - 1}": lambda pid: restart_client(),
-        folder / f"pause-{RESUMED}": lambda pid: psutil.Process(pid).kill(),
-    }
-    for pause in faults:
-        pause.touch()
-    server = start_server()
-    for pause, inject_fault in faults.items():
-        inject_fault(wait_for_pause(server, pause))
-        pause.unlink()
-    server.kill()  # `flwr run` outlives its ServerApp
-    server.wait()
-    assert start_server().wait(TIMEOUT_SECONDS) == 0
-
-
-def wait_for_pause(server: subprocess.Popen, pause: Path) -> int:
-    """Return the process ID of the server once it has paused."""
-    reached = pause.with_suffix(".reached")
-    wait_for(lambda: reached.exists() or server.poll() is not None, pause.name)
-    assert reached.exists(), f"the server has ended; see the logs in {pause.parent}"
-    return int(reached.read_text())
-
-
-def check_rounds(folder: Path) -> None:
-    rows = json.loads((folder / "rounds.json").read_text())
-    rounds = {row["round"]: row for row in rows if row["round"] > 0}
-    # Clients receive a round's model when they evaluate it, in the round before.
-    for before, row in pairwise(rounds.values()):
-        row["bytes_down"] += before["bytes_down_evaluate"]
-    line = "round {round}: {num_replies} replies, {bytes_down} B down, {bytes_up} B up"
-    print("", *map(line.format_map, rounds.values()), sep="\n")
-    assert [r["num_replies"] for r in rounds.values()] == [NUM_CLIENTS] * NUM_ROUNDS
-    assert not any(row["dropped"] for row in rows)
-    for client in range(NUM_CLIENTS):
-        # The resumed server repeats the round in which it was killed.
-        assert read_calls(folder / f"trained-{client}") == sorted([*rounds, RESUMED])
-    usual = rounds[DELETED - 1]["bytes_down"]
-    assert usual < rounds[DELETED - 1]["bytes_down_dense"] / 20  # of two messages
-    # Deltas vary with the model's change, but stay far below one first message.
-    limit = rounds[1]["bytes_down"] / NUM_CLIENTS / 2
-    assert rounds[DELETED]["bytes_down"] > limit
-    for round_ in DELETED + 1, RESTARTED, RESUMED + 1:
-        assert rounds[round_]["bytes_down"] < limit, round_
-
-
-def check_evaluations(folder: Path, first_round: int) -> None:
-    """Check each client's calls, and the server's result from ``first_round`` on."""
-    rounds = range(1, NUM_ROUNDS + 1)
-    for client in range(NUM_CLIENTS):
-        calls = read_calls(folder / f"evaluated-{client}")
-        # The checkpoint lacks the evaluation of its last round.
-        assert calls == sorted([*rounds, RESUMED - 1])
-    losses = json.loads((folder / "losses.json").read_text())
-    mean = (NUM_CLIENTS - 1) / 2
-    assert losses == {str(round_): mean for round_ in rounds if round_ >= first_round}
-
-
-def read_calls(path: Path) -> list[int]:
-    return list(map(int, path.read_text().split()))
-
-
-@pytest.mark.ci(minutes=2)
 def test_restarts_cost_no_round_with_a_superlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,29 +54,3 @@ def test_restarts_cost_no_round_with_a_superlink(
         )
     check_rounds(tmp_path)
     check_evaluations(tmp_path, first_round=1)
-
-
-@pytest.mark.ci(minutes=1)
-def test_restarts_cost_no_round_over_legacy_grpc(tmp_path: Path) -> None:
-    address = f"127.0.0.1:{free_port()}"
-    with ExitStack() as stack:
-
-        def start(function: str, *arguments: int) -> subprocess.Popen:
-            command = "-m", restarting.__name__, function, address, tmp_path, *arguments
-            return stack.enter_context(started(tmp_path / f"{function}.txt", *command))
-
-        def restart_client() -> None:
-            clients[1].kill()
-            clients[1].wait()
-            (tmp_path / "started-1").unlink()
-            start("join", 1)
-            # Meanwhile the server notices that the old connection has closed.
-            wait_for((tmp_path / "started-1").exists, "the client has started")
-
-        clients = [start("join", index) for index in range(NUM_CLIENTS)]
-        state_folder = tmp_path / "memory-0"
-        run_with_restarts(
-            tmp_path, lambda: start("serve"), state_folder, restart_client
-        )
-    check_rounds(tmp_path)
-    check_evaluations(tmp_path, first_round=RESUMED - 1)  # where the History begins

@@ -96,7 +96,6 @@ def test_a_slow_client_catches_up_from_one_first_message(monkeypatch):
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-@pytest.mark.quick_cases("True")
 def test_the_bit_limit_applies_to_a_late_client_without_a_residual(
     is_late, monkeypatch
 ):
@@ -159,7 +158,6 @@ LOOPS = {
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.quick_cases("grid", "pushing")
 def test_a_slow_client_catches_up_in_every_loop(loop, monkeypatch):
     grid = create_queue_grid(monkeypatch, Link(), num_nodes=1)
     wrapped, strategy = LOOPS[loop](grid)
@@ -312,7 +310,6 @@ def test_a_refusal_corrects_a_wrong_guess_within_the_round(monkeypatch):
     assert (record.losses, record.backoff.misses, record.is_guess) == (0, 0, False)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("lost", [{1}, {2}, {2, 7}])
 def test_a_slow_client_catches_up_after_wrong_guesses(lost, monkeypatch):
     grid = create_queue_grid(monkeypatch, Link(lost=set(lost)))
@@ -475,7 +472,6 @@ STALLS = [
 
 
 @pytest.mark.parametrize(("kind", "seconds"), STALLS)
-@pytest.mark.quick_cases("default-24", "without state-24", "plain models-24")
 def test_a_stall_costs_no_more_rounds_than_without_catching_up(
     kind, seconds, monkeypatch
 ):

@@ -54,7 +54,6 @@ def observable_results(strategy: Compressed, result: Result) -> list[object]:
         (FedAvg, {"uplink": None}),
     ],
 )
-@pytest.mark.quick_cases("FedAvg")
 def test_pipelining_does_not_change_the_results(
     inner: Callable[[], Strategy],
     settings: dict[str, Any],
@@ -78,7 +77,6 @@ def test_pipelining_does_not_change_the_results(
     assert seen[0] == seen[1]
 
 
-@pytest.mark.ci
 def test_the_result_counts_the_bytes_of_overlapped_evaluations(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,7 +99,6 @@ def test_a_round_takes_one_round_trip(
 @pytest.mark.parametrize(
     "lost", [pytest.param((3, 0), id="first lost message"), (4, 0), (5, 0), (6, 0)]
 )
-@pytest.mark.quick_cases("first lost message")
 def test_a_lost_reply_does_not_affect_other_messages(
     lost: tuple[int, int],
     deployed: Callable[..., Network],
@@ -118,7 +115,6 @@ def test_a_lost_reply_does_not_affect_other_messages(
     assert grid.now < 200.0
 
 
-@pytest.mark.ci
 def test_an_app_without_evaluation_trains_in_every_round(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,7 +129,6 @@ def test_an_app_without_evaluation_trains_in_every_round(
     assert [r["num_replies"] for r in strategy.ledger.rounds()] == [NUM_NODES] * 4
 
 
-@pytest.mark.slow
 def test_a_client_that_has_lost_its_reference_model_misses_no_round(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,7 +159,6 @@ def aggregate_metrics(contents: list[Any], key: str) -> MetricRecord:
         (lambda: FedAvg(evaluate_metrics_aggr_fn=aggregate_metrics), {}),
     ],
 )
-@pytest.mark.quick_cases("should_stop")
 def test_evaluation_is_not_deferred_if_user_code_reads_it(
     inner: Callable[[], Strategy],
     options: dict[str, Any],

@@ -62,7 +62,6 @@ def check_evaluations(
     assert counts == ["aggregate_evaluate: Received 3 results and 0 failures"] * 3
 
 
-@pytest.mark.ci
 def test_evaluations_outlast_a_slow_evaluation_on_the_server(
     link, clock, caplog
 ) -> None:
@@ -73,7 +72,6 @@ def test_evaluations_outlast_a_slow_evaluation_on_the_server(
     check_evaluations(link, caplog, evaluate_slowly)
 
 
-@pytest.mark.ci
 def test_a_refused_evaluation_is_sent_again_after_a_prefetch(link, caplog) -> None:
     rounds = itertools.count(1)
 
@@ -90,7 +88,6 @@ def test_a_refused_evaluation_is_sent_again_after_a_prefetch(link, caplog) -> No
     check_evaluations(link, caplog, lose_state, strategy)
 
 
-@pytest.mark.ci
 def test_evaluations_outlast_the_wait_for_a_restarted_node(
     link, clock, caplog, monkeypatch
 ) -> None:
@@ -113,7 +110,6 @@ def test_evaluations_outlast_the_wait_for_a_restarted_node(
     assert old not in link.grid.get_node_ids()
 
 
-@pytest.mark.ci
 def test_the_evaluation_of_a_node_that_then_leaves_is_kept(link, clock, caplog) -> None:
     def replace_node() -> None:
         wait_for_polls(link)
@@ -146,7 +142,6 @@ def check_staleness(link: SuperLink, wrap, event: Callable[[], None]) -> None:
     assert [row["staleness"] for row in metrics] == [0, 1, 2]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "wrap", [partial(Compressed, seed=0), lambda strategy: strategy]
 )
@@ -154,7 +149,6 @@ def test_fedbuff_keeps_updates_during_a_slow_evaluation(wrap, link, clock) -> No
     check_staleness(link, wrap, lambda: clock.advance(1.2 * TIMEOUT))
 
 
-@pytest.mark.ci
 def test_fedbuff_keeps_the_update_of_a_node_that_then_leaves(link: SuperLink) -> None:
     def leave() -> None:
         for partition in 1, 2:

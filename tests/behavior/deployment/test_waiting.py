@@ -41,7 +41,6 @@ from tests.support.small_runs import (
 
 @pytest.mark.parametrize("timeout", [None, 3600.0, 20.0, 7.0, 0.0])
 @pytest.mark.parametrize("late", [0.0, 2.5, 14.0])
-@pytest.mark.quick_cases("2.5-20.0", "14.0-7.0")
 def test_send_and_receive_returns_flowers_replies_no_later(
     late: float,
     timeout: float | None,
@@ -61,7 +60,6 @@ def test_send_and_receive_returns_flowers_replies_no_later(
 
 @pytest.mark.parametrize("timeout", [None, 3600.0])
 @pytest.mark.parametrize("back", [math.inf, 10.0, 5.5])
-@pytest.mark.quick_cases("5.5-None")
 def test_disconnected_node_is_not_waited_for(
     timeout: float | None,
     back: float,
@@ -101,7 +99,6 @@ def test_a_request_to_a_disconnected_node_gets_an_error_reply(
     assert len(replies) == NUM_NODES
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
 def test_fedbuff_does_not_wait_for_a_dead_node(
     wrap: Callable[[Strategy], Strategy],
@@ -120,7 +117,6 @@ def test_fedbuff_does_not_wait_for_a_dead_node(
     assert 10.0 < grid.now < 100.0
 
 
-@pytest.mark.ci
 def test_fedbuff_does_not_wait_for_a_node_that_is_busy_at_the_start(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,7 +149,6 @@ def test_the_wait_for_a_last_download_ends(
     assert [f"last messages: {slow}. Restart" in x for x in lines] == [True] * warns
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
 @pytest.mark.parametrize(
     ("received", "leaves", "end"),
@@ -183,7 +178,6 @@ def test_run_does_not_end_while_a_node_is_downloading(
     assert any(warning in line for line in lines) == (end == 180.0)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("wrapped", ["strategy", "grid"])
 def test_run_does_not_end_while_a_node_downloads_a_second_message(
     wrapped, deployed, monkeypatch
@@ -207,7 +201,6 @@ def test_run_does_not_end_while_a_node_downloads_a_second_message(
     assert 40.0 <= grid.now < 42.0
 
 
-@pytest.mark.ci
 def test_an_unregistered_busy_node_gets_uncompressed_models(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,7 +230,6 @@ def test_an_unregistered_busy_node_gets_uncompressed_models(
     assert asked == {0: True, 1: True, 2: True}
 
 
-@pytest.mark.ci
 def test_run_continues_without_a_dead_node(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,7 +271,6 @@ def lose_first_update(grid: Network, index: int) -> None:
     grid.network.pull_messages = lambda ids: pull({*ids} - {*lost})
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("wrap", [Compressed, lambda strategy: strategy])
 def test_fedbuff_enforces_its_timeout_without_an_error_reply(
     wrap, deployed, monkeypatch
@@ -378,7 +369,6 @@ def test_a_copy_of_a_wrapper_forwards_to_the_same_grid() -> None:
     assert reply.metadata.reply_to_message_id == query.metadata.message_id
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("wrapped", ["strategy", "grid"])
 def test_compressed_fedbuff_detects_a_lost_reply(
     wrapped, deployed, monkeypatch
@@ -394,7 +384,6 @@ def test_compressed_fedbuff_detects_a_lost_reply(
     assert 60.0 < grid.now < 90.0
 
 
-@pytest.mark.ci
 def test_an_app_without_the_mod_is_not_probed(deployed, monkeypatch) -> None:
     grid = deployed(monkeypatch)
     lose_first_update(grid, 2)
@@ -433,7 +422,6 @@ def test_a_lost_registration_is_requested_again(
     assert len(clients.available_nodes(grid, bytes(16), 600.0)) == 3
 
 
-@pytest.mark.ci
 def test_a_slow_client_is_waited_for(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -461,7 +449,6 @@ def test_a_slow_client_is_waited_for(
     ],
     ids=str,
 )
-@pytest.mark.quick_cases("(1.0, 1.0, inf)-2-21.0")
 def test_the_first_round_waits_for_connected_clients_for_a_limited_time(
     answers, num_replies, start, deployed, monkeypatch
 ) -> None:
@@ -490,7 +477,6 @@ def test_a_round_waits_once_for_a_node_that_has_just_connected(
     assert grid.now == end_of_wait
 
 
-@pytest.mark.ci
 def test_known_clients_train_while_a_new_one_starts(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -507,7 +493,6 @@ def test_known_clients_train_while_a_new_one_starts(
     assert grid.now < 125.0 + 20.0  # only one round waits for the silent client
 
 
-@pytest.mark.ci
 def test_error_names_connected_nodes_that_do_not_reply(
     deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -521,7 +506,6 @@ def test_error_names_connected_nodes_that_do_not_reply(
     assert grid.now < 700.0
 
 
-@pytest.mark.ci
 def test_a_resumed_run_registers_only_restarted_nodes(
     tmp_path: Path, deployed: Callable[..., Network], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,7 +34,6 @@ def record_registrations(network):
 
 
 @pytest.mark.parametrize("inner", [FedAvg, OwnLoop])
-@pytest.mark.quick_cases("FedAvg")
 def test_first_message_is_a_training_request(inner, deployed, monkeypatch):
     grid = deployed(monkeypatch)
     registrations = record_registrations(grid.network)

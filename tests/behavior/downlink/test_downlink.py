@@ -33,7 +33,6 @@ from tests.support.small_runs import (
 @pytest.mark.parametrize(
     ("fraction", "replays"), [(1.0, False), (0.25, False), (0.25, True)]
 )
-@pytest.mark.quick_cases("0.25-True-sign()")
 def test_server_and_clients_hold_identical_references(
     downlink: str, fraction: float, *, replays: bool
 ) -> None:
@@ -51,7 +50,6 @@ def test_server_and_clients_hold_identical_references(
     assert len({sent.reference for sent in grid.broadcasts}) > 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feedback", "memory"), [("ef", "sum"), ("ef21", "sum"), ("ef21", "per-node")]
 )
@@ -69,7 +67,6 @@ def test_training_converges_as_with_an_uncompressed_downlink(
     assert error <= 1e-3 + 2.0 * plain / np.linalg.norm(expected)
 
 
-@pytest.mark.slow
 def test_received_model_is_close_to_the_global_model() -> None:
     """The compressor's guarantee bounds the error, relative to the delta."""
     models: list[np.ndarray] = []
@@ -93,7 +90,6 @@ def test_received_model_is_close_to_the_global_model() -> None:
 @pytest.mark.parametrize(
     "downlink", [None, "identity()", "*.bias: exact(); *: exact()"]
 )
-@pytest.mark.quick_cases("None")
 def test_messages_are_unchanged_without_downlink_compression(
     downlink: str | None,
 ) -> None:
@@ -136,7 +132,6 @@ def test_unusable_downlink_settings_are_rejected(
     assert not grid.events
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "inner", [lambda: FedAdam(eta=0.2), FedMedian], ids=["fedadam", "fedmedian"]
 )
@@ -149,7 +144,6 @@ def test_server_applies_updates_to_the_global_model(inner: type[Strategy]) -> No
     assert distance(*found) <= 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.float16, np.float64])
 def test_downlink_supports_float16_and_float64(dtype: type[np.floating]) -> None:
     arrays = ArrayRecord({"w": Array(np.zeros(DIM, dtype))})

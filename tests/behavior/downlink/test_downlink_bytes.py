@@ -1,7 +1,6 @@
 """The size of the compressed downlink, and its accounting in the ledger."""
 
 import numpy as np
-import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from fl_lowrank.strategies import Compressed
@@ -39,7 +38,6 @@ def test_no_delta_is_sent_for_training_after_evaluation() -> None:
     assert is_whole == [True] * 4 + [False] * 20
 
 
-@pytest.mark.slow
 def test_catch_up_deltas_at_most_double_the_downlink() -> None:
     """With 10% of 20 clients per round, the reference model must advance rarely."""
     inner = StartingTogether(fraction_train=0.1, fraction_evaluate=0.0)
@@ -65,7 +63,6 @@ def test_catch_up_deltas_at_most_double_the_downlink() -> None:
     assert 0.4 * current < catching_up <= current
 
 
-@pytest.mark.slow
 def test_long_absent_client_receives_the_uncompressed_model() -> None:
     """The stored deltas never exceed the size of the model."""
     strategy = compress(
@@ -78,7 +75,6 @@ def test_long_absent_client_receives_the_uncompressed_model() -> None:
     assert 0 < largest <= 4 * DIM
 
 
-@pytest.mark.slow
 def test_delta_larger_than_the_model_is_replaced_by_the_model() -> None:
     """While a schedule is at ``identity()``, clients receive the exact model."""
     text = "steps(identity(), at=4, then=ecsq(nmse=0.1))"

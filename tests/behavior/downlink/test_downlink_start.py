@@ -25,7 +25,6 @@ def model(seed: int = 0) -> ArrayRecord:
     return ArrayRecord({"w": Array(found.astype(np.float32))})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", [0.2, 0.0])
 def test_server_and_clients_hold_identical_references(lost: float) -> None:
     """This also holds if clients lose their state and start again."""

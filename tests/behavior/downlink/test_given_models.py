@@ -43,7 +43,6 @@ def run(
     return values
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("inner", "fraction"), [(FedAvg, 1.0), (Overriding, 0.34)])
 def test_power_iteration_retains_the_explained_variance(
     inner: type[FedAvg], fraction: float
@@ -80,7 +79,6 @@ def test_power_iteration_retains_the_explained_variance(
     assert min(np.subtract(compressed, plain)[3:]) > -0.02
 
 
-@pytest.mark.slow
 def test_weights_of_very_different_scales_converge() -> None:
     """Clients move 70% of the way to their optimum; most weights are never sent."""
     size = 2000
@@ -102,7 +100,6 @@ def test_weights_of_very_different_scales_converge() -> None:
     assert max(errors[3:]) < 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("downlink", [DOWNLINK_50X, True])
 def test_alternating_least_squares_converges(downlink: object) -> None:
     """Clients solve for the user factors, and then for the item factors.

@@ -91,7 +91,6 @@ def arrays_equal(found: Arrays, expected: ArrayRecord) -> bool:
     )
 
 
-@pytest.mark.ci
 def test_initial_model_is_not_sent_to_clients_that_have_it() -> None:
     federation = Federation(lambda context: pretrained())
     _, warnings = federation.train(rounds=2)
@@ -127,7 +126,6 @@ def test_initial_arrays_can_be_replaced_after_a_run() -> None:
         assert strategy.ledger.round(1)["bytes_down"] < 2 * 400
 
 
-@pytest.mark.ci
 def test_custom_loops_also_skip_the_initial_model() -> None:
     federation = Federation(lambda context: pretrained())
     grid = CompressedGrid(federation.grid, "identity()", downlink="natural()")
@@ -138,7 +136,6 @@ def test_custom_loops_also_skip_the_initial_model() -> None:
     assert max(size for _, size, _ in federation.sent) < 400
 
 
-@pytest.mark.ci
 def test_only_the_differing_head_is_sent(caplog: pytest.LogCaptureFixture) -> None:
     """Each call creates a random head, as `transformers` does for new layers."""
     draws = iter(range(1, 100))
@@ -155,7 +152,6 @@ def test_only_the_differing_head_is_sent(caplog: pytest.LogCaptureFixture) -> No
     assert not any(uncompressed for _, _, uncompressed in federation.sent)
 
 
-@pytest.mark.ci
 def test_a_client_with_another_model_gets_a_first_message() -> None:
     def initial(context: Context) -> ArrayRecord:
         arrays = pretrained()
@@ -173,7 +169,6 @@ def test_a_client_with_another_model_gets_a_first_message() -> None:
     assert len(federation.given) == 2 * NUM_NODES
 
 
-@pytest.mark.ci
 def test_the_initial_model_is_compressed_for_the_clients_that_lack_it() -> None:
     federation = Federation(
         lambda context: pretrained() if partition_of(context) < 2 else record_of()
@@ -184,7 +179,6 @@ def test_the_initial_model_is_compressed_for_the_clients_that_lack_it() -> None:
         assert size < (400 if node < 2 else pretrained().count_bytes() / 4)
 
 
-@pytest.mark.slow
 def test_late_joiner_receives_only_deltas(tmp_path: Path) -> None:
     """This also holds after a server restart."""
     federation = Federation(lambda context: pretrained())
@@ -197,7 +191,6 @@ def test_late_joiner_receives_only_deltas(tmp_path: Path) -> None:
     assert max(size for _, size, _ in federation.sent) < 35_000
 
 
-@pytest.mark.ci
 def test_legacy_clients_may_share_a_model_that_they_train_in_place() -> None:
     shared = legacy.initial_model()
 
@@ -217,7 +210,6 @@ def test_legacy_clients_may_share_a_model_that_they_train_in_place() -> None:
     assert strategy.ledger.round(1)["bytes_down"] < 2000
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_deployed", [False, True])
 def test_changed_initial_arrays_are_kept_by_the_process_or_received(
     is_deployed: bool, monkeypatch: pytest.MonkeyPatch
@@ -242,7 +234,6 @@ def test_changed_initial_arrays_are_kept_by_the_process_or_received(
     assert len(resent) == (NUM_NODES if is_deployed else 0)
 
 
-@pytest.mark.ci
 def test_a_failing_function_costs_only_a_first_message(caplog) -> None:
     federation = Federation(lambda context: 1 / 0)
     federation.train(rounds=2)
@@ -251,7 +242,6 @@ def test_a_failing_function_costs_only_a_first_message(caplog) -> None:
     assert caplog.text.count("has raised ZeroDivisionError") == 1
 
 
-@pytest.mark.ci
 def test_invalid_initial_arrays_raise_clear_errors() -> None:
     with pytest.raises(SettingError, match=r"initial_arrays to be .* found str"):
         CompressionMod(initial_arrays="model.pt")
@@ -275,7 +265,6 @@ FORMS = {
 
 
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.quick_cases("other names")
 def test_every_form_of_a_model_is_matched_by_content(form: str) -> None:
     federation = Federation(FORMS[form])
     federation.train()

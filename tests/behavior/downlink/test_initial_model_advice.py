@@ -21,8 +21,6 @@ from tests.support import legacy_runs as legacy
 from tests.support.legacy_entry_points import run_server_app
 from tests.support.random_arrays import noise
 
-pytestmark = pytest.mark.ci
-
 NAMES = {
     "Net": lambda: torch.nn.Linear(300, 200),
     "num_rounds": 3,

@@ -66,7 +66,6 @@ def test_the_limit_counts_only_the_recipients(set_limit):
     assert max(federation.encodings) > 2  # a shared delta and a first message
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("preset", "limit"), [("default", 64e6), ("precise", 64e6), ("compact", math.inf)]
 )
@@ -74,7 +73,6 @@ def test_the_preset_sets_the_limit(preset, limit):
     assert downlink_of(Federation().run(1, preset=preset)).max_encoded_bytes == limit
 
 
-@pytest.mark.ci
 def test_clients_share_references_only_above_the_limit(set_limit):
     own, shared = Federation(), Federation()
     set_limit(AT_LIMIT)
@@ -86,7 +84,6 @@ def test_clients_share_references_only_above_the_limit(set_limit):
     assert np.median(shared.errors[-20:]) < STEP
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("cohorts", [(5, 6), (6, 5)], ids=str)
 def test_models_stay_right_if_the_audience_crosses_the_limit(
     cohorts, set_limit, tmp_path
@@ -101,7 +98,6 @@ def test_models_stay_right_if_the_audience_crosses_the_limit(
     assert max(federation.errors) < STEP
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("limit", "count"), [(AT_LIMIT, 0), (AT_LIMIT - 1, 1)])
 def test_without_replays_the_log_names_the_time_of_the_encodings(
     limit, count, set_limit, caplog

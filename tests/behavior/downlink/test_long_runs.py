@@ -23,8 +23,6 @@ def record_broadcasts(nodes):
     return broadcasts
 
 
-@pytest.mark.ci
-@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("style", ["together", "one by one", "resumed"])
 def test_no_number_of_references_causes_first_messages(tmp_path, style):
     nodes = LoopbackGrid(app_of(shrink), 20)
@@ -47,7 +45,6 @@ def test_no_number_of_references_causes_first_messages(tmp_path, style):
     assert set(map(describe, broadcasts)) == {"delta"}
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_frozen", [True, False])
 def test_disconnected_clients_are_limited_by_bytes(is_frozen):
     nodes = LoopbackGrid(app_of(lambda arrays, client: arrays), 12)
@@ -69,7 +66,6 @@ def test_disconnected_clients_are_limited_by_bytes(is_frozen):
     assert sum(MAX_BYTES_VARIABLE in line for line in lines) == (not is_frozen)
 
 
-@pytest.mark.ci
 def test_the_oldest_and_the_newest_unanswered_requests_stay():
     nodes = Fleet(1)
     grid = CompressedGrid(nodes)
@@ -103,7 +99,6 @@ def leave_requests_behind(still_polls):
     return grid, ids
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("still_polls", "num_lost"), [(False, 3), (True, 0)])
 def test_the_total_of_unanswered_requests_follows_the_fleet(
     still_polls, num_lost, monkeypatch
@@ -116,7 +111,6 @@ def test_the_total_of_unanswered_requests_follows_the_fleet(
     assert errors == num_lost * [True] + (20 - num_lost) * [False]
 
 
-@pytest.mark.ci
 def test_departures_do_not_displace_the_request_of_a_connected_straggler():
     nodes = Fleet(21)
     grid = CompressedGrid(nodes)
@@ -145,7 +139,6 @@ class Silent(Faults):
         return Fault(request=LOST)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("pulls", [True, False])
 @pytest.mark.parametrize("uplink", ["auto", None])
 def test_requests_to_departed_clients_expire(pulls, uplink):
@@ -182,7 +175,6 @@ def test_a_push_does_not_end_a_request_for_which_another_call_waits():
     assert reply.content["arrays"]["w"].shape == WEIGHTS.shape
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_client_without_state_is_sent_deltas_at_growing_intervals(tmp_path, resumes):
     nodes = Fleet(1)

@@ -58,7 +58,6 @@ def deployed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fl_lowrank.strategies.running.run.is_deployed", lambda: True)
 
 
-@pytest.mark.slow
 def test_caching_does_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     plain, before = run()
     monkeypatch.setattr("fl_lowrank.strategies.running.run.is_deployed", lambda: True)
@@ -68,7 +67,6 @@ def test_caching_does_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> N
     assert after == {("train", True): 4, ("train", False): 12, ("evaluate", True): 16}
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("deployed")
 def test_model_is_not_cached_if_few_evaluating_clients_train_next() -> None:
     _, seen = run(fraction_train=0.05, num_nodes=20)
@@ -92,7 +90,6 @@ class Personalizing(FedAvg):
             yield Message(RecordDict({**record, "arrays": own}), node, message_type)
 
 
-@pytest.mark.ci
 def test_personal_models_are_cached_too(request: pytest.FixtureRequest) -> None:
     plain, _ = run(kind=Personalizing)
     request.getfixturevalue("deployed")
@@ -101,7 +98,6 @@ def test_personal_models_are_cached_too(request: pytest.FixtureRequest) -> None:
     assert seen["train", False] == 12
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("deployed")
 def test_the_cache_of_a_client_without_state_is_tried_at_growing_intervals() -> None:
     fleet = Fleet(2, outer_mods=[forget_state])

@@ -95,7 +95,6 @@ def is_deployed(request, monkeypatch):
 
 
 @pytest.mark.parametrize("server_has_model", [False, True])
-@pytest.mark.ci
 def test_equal_clients_do_not_download_the_model(server_has_model, is_deployed):
     sites = [Site(i) for i in range(3)]
     strategy = Compressed(Counting()) if server_has_model else None
@@ -106,7 +105,6 @@ def test_equal_clients_do_not_download_the_model(server_has_model, is_deployed):
     assert sites[1].calls == ["get_parameters"] * (1 + is_deployed) + ["fit"] * 2
 
 
-@pytest.mark.ci
 def test_other_weights_cost_no_more_than_without_an_offer():
     def create_sites():
         *body, head = initial_model()
@@ -124,7 +122,6 @@ def test_other_weights_cost_no_more_than_without_an_offer():
 
 @pytest.mark.parametrize("result", [RuntimeError(), [], [np.array(["text"])], None])
 @pytest.mark.parametrize("is_deployed", [True], indirect=True)
-@pytest.mark.ci
 def test_a_failing_or_changing_method_costs_a_first_message(result, is_deployed):
     sites = [Site(0), Site(1, result), Site(2, initial_model(), result)]
     _, at_once, later = run(sites)
@@ -133,14 +130,12 @@ def test_a_failing_or_changing_method_costs_a_first_message(result, is_deployed)
 
 
 @pytest.mark.parametrize("setting", [None, False, initial_model()])
-@pytest.mark.ci
 def test_the_method_is_not_called_unless_the_user_asks(setting):
     sites = [Site(i) for i in range(3)]
     run(sites, initial_arrays=setting)
     assert sites[1].calls == ["fit"] * 2
 
 
-@pytest.mark.ci
 def test_the_method_is_not_called_without_a_compressed_downlink():
     sites = [Site(i) for i in range(3)]
     run(sites, Compressed(Counting(initial_parameters=None), downlink=None))
@@ -226,7 +221,6 @@ def test_a_client_that_has_received_a_model_never_offers_arrays(form, task):
     assert not register(later)
 
 
-@pytest.mark.ci
 def test_a_resumed_run_gets_no_offer_from_a_client_without_state(tmp_path):
     def run_until(last_round, **settings):
         sites = [Site(i) for i in range(3)]
@@ -239,14 +233,12 @@ def test_a_resumed_run_gets_no_offer_from_a_client_without_state(tmp_path):
     assert run_until(2, resume=tmp_path / "run") == [["fit"]] * 3
 
 
-@pytest.mark.ci
 def test_the_message_api_says_what_to_pass_instead():
     app = quadratic_app([CompressionMod(initial_arrays=True)])
     with pytest.raises(ProtocolError, match="pass the initial model, or a function"):
         small_runs.train(Compressed(FedAvg()), grid=LoopbackGrid(app, 2))
 
 
-@pytest.mark.ci
 def test_only_large_arrays_of_untrained_clients_are_offered(tmp_path, monkeypatch):
     # Each client has its own process, so no copy stands in for get_parameters.
     name = "fl_lowrank.clients.offered_parameters.get_run_cache"
@@ -290,7 +282,6 @@ def test_only_large_arrays_of_untrained_clients_are_offered(tmp_path, monkeypatc
     assert offers == {"new": 2, "earlier run": 0, "warm-up": 0, "restarted": 0}
 
 
-@pytest.mark.ci
 def test_the_call_leaves_the_generators_unchanged():
     numpy_random = np.random  # apps use its legacy generator
 
@@ -312,7 +303,6 @@ def test_the_call_leaves_the_generators_unchanged():
 
 
 @pytest.mark.parametrize("uses_mod", [False, True])
-@pytest.mark.ci
 def test_late_clients_of_a_shared_module_offer_the_kept_copy(uses_mod):
     shared = initial_model()
     calls = []

@@ -113,7 +113,6 @@ def error_of(arrays: ArrayRecord, plain: ArrayRecord) -> float:
     return float(np.linalg.norm(ours - theirs) / np.linalg.norm(first - theirs))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "choose",
     [repeat_old_model, lambda: per_client_models, lambda: one_client_differs],
@@ -126,7 +125,6 @@ def test_any_model_is_sent_as_a_delta(choose: Callable[[], Choose]) -> None:
     assert error_of(arrays, plain) < 0.05
 
 
-@pytest.mark.slow
 def test_alternating_models_stay_precise() -> None:
     """The delta between them never shrinks, so its compression error would not."""
     given: list[np.ndarray] = []
@@ -201,7 +199,6 @@ class WithControl(FedAvg):
             yield message
 
 
-@pytest.mark.slow
 def test_several_array_records_are_compressed_as_one_model() -> None:
     seen = []
     app = ClientApp(mods=[CompressionMod()])

@@ -27,8 +27,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 INITIAL_LR = 0.3
 DROP = 0.01
 
@@ -86,7 +84,6 @@ def test_a_large_learning_rate_increase_rejects_no_client(
     assert not strategy.ledger.round(2)["dropped"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_feedback_state_shrinks_with_the_learning_rate(feedback: str) -> None:
     """With a coarse compressor, most of an update soon comes from feedback state."""
@@ -102,7 +99,6 @@ def test_feedback_state_shrinks_with_the_learning_rate(feedback: str) -> None:
     assert second > 30.0 * DROP * first
 
 
-@pytest.mark.slow
 def test_a_learning_rate_drop_does_not_increase_the_error_of_ef21() -> None:
     """Measured: 0.035 before the drop and 0.029 at the end, or 0.35 without scaling."""
     drop_at, num_rounds = 20, 40
@@ -139,7 +135,6 @@ def test_the_scale_equals_the_learning_rate_in_the_config() -> None:
     assert scales == [INITIAL_LR] * 2 + [INITIAL_LR * DROP] * 2
 
 
-@pytest.mark.slow
 def test_clients_may_have_different_learning_rates() -> None:
     """The mean is of unscaled updates; each residual uses its client's scale."""
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
@@ -214,7 +209,6 @@ def sampled_distances(num_rounds: int = 60) -> list[float]:
     return distances
 
 
-@pytest.mark.slow
 def test_ef21_with_sampled_clients_is_stable(monkeypatch: pytest.MonkeyPatch) -> None:
     """Measured: 0.011 at the end; without the participation factor 0.06, unstable."""
     distances = sampled_distances()

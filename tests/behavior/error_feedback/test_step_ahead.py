@@ -26,8 +26,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 SIZE = 1000
 _rng = np.random.default_rng(7)
 _COMMON = _rng.normal(size=SIZE)
@@ -57,13 +55,11 @@ def measure_error(uplink: str, decades: float, num_rounds: int) -> float:
     return float(np.sum(distance**2) / np.sum(optimum**2))
 
 
-@pytest.mark.slow
 def test_step_ahead_avoids_overshooting_the_optimum() -> None:
     """Without step-ahead, the error stays about four times as large."""
     assert measure_error("*: topk(fraction=0.1)", 0, 10) < 0.05
 
 
-@pytest.mark.slow
 def test_weights_of_very_different_magnitudes_converge() -> None:
     """A shared quantization step would always round the small weights to zero."""
     with logged() as lines:

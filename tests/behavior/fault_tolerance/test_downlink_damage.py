@@ -16,7 +16,6 @@ from tests.support.small_runs import NUM_NODES, initial_arrays, train
 
 
 @pytest.mark.parametrize("what", ["head", "payload", "cut", "empty"])
-@pytest.mark.quick_cases("payload")
 def test_a_corrupted_broadcast_costs_one_update(what: str) -> None:
     grid = RecordingGrid()
     corrupted: list[int] = []
@@ -45,7 +44,6 @@ def test_a_corrupted_broadcast_costs_one_update(what: str) -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.ci
 def test_uncompressed_model_with_a_wrong_fingerprint_is_rejected() -> None:
     grid = RecordingGrid()
     corrupted: list[int] = []

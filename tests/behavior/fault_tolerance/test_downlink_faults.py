@@ -44,7 +44,6 @@ def _tune_for_small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 # Exchange 1 registers the nodes; then each round is one exchange.
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_lost_reply_causes_one_redundant_delta() -> None:
     """The client is ahead of what the server assumes, and skips the first delta."""
@@ -62,7 +61,6 @@ def test_lost_reply_causes_one_redundant_delta() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.ci
 def test_client_catches_up_after_a_lost_request() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 0): Fault(request=LOST)}))
     strategy = compress(inner())
@@ -75,7 +73,6 @@ def test_client_catches_up_after_a_lost_request() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.ci
 def test_late_request_does_not_revert_the_reference() -> None:
     """A copy of round 1's uncompressed model arrives in round 3."""
     grid = RecordingGrid(faults=ScriptedFaults({(2, 0): Fault(request=(0, 2))}))
@@ -87,7 +84,6 @@ def test_late_request_does_not_revert_the_reference() -> None:
     assert all(not whole for _, whole in rounds[3])
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 2): Fault(lose_memory=True)}))
@@ -99,7 +95,6 @@ def test_client_that_lost_its_state_receives_the_uncompressed_model() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.ci
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_crash_before_the_reference_is_saved_is_detected() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 1): Fault(crash="after_reply")}))
@@ -111,7 +106,6 @@ def test_crash_before_the_reference_is_saved_is_detected() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.ci
 def test_late_reply_does_not_affect_the_downlink() -> None:
     grid = RecordingGrid(faults=ScriptedFaults({(3, 3): Fault(reply=late(1))}))
     strategy = compress(inner())
@@ -134,8 +128,6 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.ci
-@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("where", ["context", "file"])
 @pytest.mark.usefixtures("both_shard_sizes")
 @pytest.mark.parametrize("replays", [False, True])
@@ -164,7 +156,6 @@ def test_references_agree_under_many_faults(
         assert grid.count_uncompressed() > 2 * NUM_NODES
 
 
-@pytest.mark.ci
 def test_client_with_different_rounding_falls_back_to_uncompressed_models(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

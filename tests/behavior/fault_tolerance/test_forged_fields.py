@@ -31,8 +31,6 @@ from fl_lowrank.wire.requests import REQUEST_KEY, Reply, Request
 from tests.support.invalid_replies import encoded, on_reply
 from tests.support.small_runs import app_of, logged, partition_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 NUM_NODES, NUM_ROUNDS = 3, 3
 RNG = np.random.default_rng(0)
 MODEL = {

@@ -18,8 +18,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import app_of, logged
 
-pytestmark = pytest.mark.ci
-
 resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
 SIZE = 300_000  # 1.2 MB: a simulation stores client state of this size in files

@@ -28,7 +28,6 @@ def connect(app):
 
 @huge
 @pytest.mark.parametrize("kind", ["Compressed", "CompressedGrid", "FedBuff", "plain"])
-@pytest.mark.quick_cases("Compressed-max", "FedBuff-inf")
 def test_all_rounds_train(kind, timeout):
     grid = connect(quadratic_app())
     strategy = FedAvg() if kind.startswith("Compressed") else FedBuff(3, 3)
@@ -41,7 +40,6 @@ def test_all_rounds_train(kind, timeout):
 
 
 @huge
-@pytest.mark.quick_cases("max")
 def test_a_decentralized_run_is_as_with_a_usual_timeout(timeout):
     def run(timeout):
         grid = connect(decentralised_runs.App().app)

@@ -43,8 +43,6 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
-pytestmark = pytest.mark.ci
-
 LOSSLESS = "identity()"
 #: A legacy result has a single list of tensors, and an integer number of examples.
 OF_RECORDS = {"many arrays", "an empty record more", "a record of another name"}

@@ -77,7 +77,6 @@ def check(
     assert all(f"partition-{bad}" in line and reason in line for line in rejections)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "feedback"), list(zip(ATTACKS, cycle(["ef", "ef21"]), strict=False))
 )
@@ -86,7 +85,6 @@ def test_bad_replies_are_rejected(name: str, feedback: str) -> None:
     check(change, reason, feedback, NUM_ROUNDS)
 
 
-@pytest.mark.ci
 def test_a_model_trained_on_zero_examples_is_rejected() -> None:
     def change(reply: Message) -> None:
         reply.content["metrics"]["num-examples"] = 0
@@ -94,7 +92,6 @@ def test_a_model_trained_on_zero_examples_is_rejected() -> None:
     check(change, "trained on 0 examples", "ef", NUM_ROUNDS)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("name", ATTACKS)
 def test_bad_replies_are_rejected_with_individual_updates(name: str) -> None:
     """The bad client is the first, whose reply would otherwise carry the mean."""
@@ -104,7 +101,6 @@ def test_bad_replies_are_rejected_with_individual_updates(name: str) -> None:
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
-@pytest.mark.quick_cases("ef")
 def test_a_replayed_reply_is_rejected(feedback: str) -> None:
     """The replayed reply is valid except for its request ID."""
     replies: list[bytes] = []
@@ -133,7 +129,6 @@ class Twice(FedAvg):
         return messages + again
 
 
-@pytest.mark.ci
 def test_an_unrequested_compressed_reply_is_rejected() -> None:
     compress = changing(lambda reply: put(reply, b""), BAD)
     app = quadratic_app([compress, CompressionMod()])
@@ -183,8 +178,6 @@ INCONSISTENT_CLIENTS: dict[str, tuple[str, str, Mod]] = {
 }
 
 
-@pytest.mark.ci
-@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 @pytest.mark.parametrize("name", INCONSISTENT_CLIENTS)
 def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -> None:
@@ -219,7 +212,6 @@ def test_client_with_inconsistent_state_can_be_evicted(name: str, memory: str) -
     assert all(f"partition-{BAD}: {reason}" in line for line in rejections)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_a_copy_of_another_clients_reply_is_rejected(feedback: str) -> None:
     stolen: dict[int, bytes] = {}
@@ -255,7 +247,6 @@ def test_a_copy_of_another_clients_reply_is_rejected(feedback: str) -> None:
     ("value", "inner"),
     [(torch.nan, FedAvg), (torch.inf, FedAvg), (torch.nan, Overriding)],
 )
-@pytest.mark.quick_cases("inf-FedAvg", "nan-Overriding")
 def test_diverged_exact_arrays_are_rejected(value: float, inner: type[FedAvg]) -> None:
     def change(reply: Message) -> None:
         mean = np.full(3, value, np.float32)
@@ -277,7 +268,6 @@ def test_diverged_exact_arrays_are_rejected(value: float, inner: type[FedAvg]) -
     assert len(rejections) == NUM_ROUNDS
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("inner", [FedAvg, Overriding])
 def test_an_unrequested_sketch_is_checked_against_the_norm_limit(
     inner: type[FedAvg],
@@ -288,7 +278,6 @@ def test_an_unrequested_sketch_is_checked_against_the_norm_limit(
     check(with_lossy(data), "the norm of its update", "plain", NUM_ROUNDS, BAD, inner)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("key", ["", "x" * 1000, 5, "partition-0", "1²3", "\0\n", None])
 def test_a_malicious_registration_does_not_affect_other_clients(key: object) -> None:
     def tamper(message, context, call_next):  # type: ignore[no-untyped-def]
@@ -332,7 +321,6 @@ def test_invalid_evaluation_replies_are_rejected() -> None:
         assert all(reason in line for line in rejections)
 
 
-@pytest.mark.ci
 def test_a_new_array_is_averaged_over_exact_and_compressed_replies() -> None:
     """A new array has no previous values that both kinds of reply could build on."""
 

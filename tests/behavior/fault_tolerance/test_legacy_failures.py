@@ -28,8 +28,6 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
-pytestmark = pytest.mark.ci
-
 
 def assert_converged(model):
     expected, _ = train(fedavg(), plain(), 10)

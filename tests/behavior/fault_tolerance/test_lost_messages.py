@@ -38,8 +38,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 CLIENTS = {0, 1, 2}
 METHODS = [
     ("ef", "sum"),
@@ -125,7 +123,6 @@ def test_a_fault_costs_at_most_its_own_update(feedback, name):
     assert found == Federation(feedback, schedule_faults(simple, simple)).train(6)
 
 
-@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize(
     ("feedback", "memory", "in_files"),
     [(*m, True) for m in METHODS[:2]] + [(*m, False) for m in METHODS],
@@ -146,7 +143,6 @@ def test_only_the_accepted_updates_leave_a_trace(feedback, memory, in_files, tmp
     assert faulty.server.num_resets == 0
 
 
-@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize(
     ("feedback", "memory"),
     [*METHODS, ("ef21sgdm(momentum=0.3)", "sum"), ("dasha(rate=0.3)", "sum")],

@@ -13,8 +13,6 @@ from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.legacy_runs import NUM_CLIENTS, Quadratic, distance, options
 
-pytestmark = pytest.mark.ci
-
 NUM_ROUNDS = 3
 
 

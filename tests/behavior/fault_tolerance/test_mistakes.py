@@ -35,8 +35,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 BAD = 1
 NUM_ROUNDS = 3
 

@@ -37,7 +37,6 @@ class Polling:
         return [reply for id_ in ids for reply in self.grid.pull_messages([id_])]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("front_end", ["strategy", "grid", "polling", "fedbuff"])
 def test_a_client_without_state_takes_part_in_every_round(front_end):
     fleet = Fleet(outer_mods=[forget_state])
@@ -61,7 +60,6 @@ def test_a_client_without_state_takes_part_in_every_round(front_end):
     assert sum("FL_LOWRANK_MEMORY_DIR" in line for line in lines) == 1
 
 
-@pytest.mark.ci
 def test_a_legacy_client_without_state_takes_part_in_every_round(tmp_path):
     def create_client():
         shutil.rmtree(tmp_path / "state", ignore_errors=True)
@@ -75,7 +73,6 @@ def test_a_legacy_client_without_state_takes_part_in_every_round(tmp_path):
     assert len(history.losses_distributed) == 3
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "fault",
     [Fault(), Fault(request=(0, 0)), Fault(request=(0, 2)), Fault(reply=(0, 1))],
@@ -118,7 +115,6 @@ def test_only_the_start_of_a_reason_names_its_kind():
     assert read_refusal("CompressionMod: array 'a: reference missing: ' is NaN") is None
 
 
-@pytest.mark.ci
 def test_a_client_that_decodes_differently_is_retried_at_growing_intervals(monkeypatch):
     apply_link = reference_model._apply_link
     monkeypatch.setattr(
@@ -141,7 +137,6 @@ def test_a_client_that_decodes_differently_is_retried_at_growing_intervals(monke
     assert fleet.calls[0] == 18
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("fault", [Fault(reply=late(1)), Fault(reply=())])
 @pytest.mark.parametrize("num_starts", [1, 5])
 def test_a_synchronous_loop_may_wait_or_poll(fault, num_starts):
@@ -171,7 +166,6 @@ def test_a_polling_loop_falls_back_to_the_exact_model():
     assert [row["num_replies"] for row in grid.ledger.rounds()] == [0, 2]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_a_reply_can_be_pulled_after_newer_pushes(feedback):
     fleet = Fleet(1)
@@ -194,7 +188,6 @@ def test_a_reply_can_be_pulled_after_newer_pushes(feedback):
         )
 
 
-@pytest.mark.ci
 def test_an_asynchronous_loop_compresses_again_after_a_lost_reply():
     fleet = Fleet(1)
     grid = CompressedGrid(fleet)
@@ -208,7 +201,6 @@ def test_an_asynchronous_loop_compresses_again_after_a_lost_reply():
     assert len(requests) == 3  # all but the second, when the client may have been busy
 
 
-@pytest.mark.ci
 def test_a_node_that_is_awaited_is_listed_before_it_has_registered():
     fleet = Fleet()
     fleet.faults = ScriptedFaults({(1, 2): Fault(reply=late(5))})
@@ -232,7 +224,6 @@ def visit(fleet, grid, clients, round_):
     grid.send_and_receive(messages)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("limit", "expected"), [("", 4), (str(2**30), 8)])
 def test_departed_clients_keep_as_many_references_as_were_connected(
     limit, expected, monkeypatch
@@ -248,7 +239,6 @@ def test_departed_clients_keep_as_many_references_as_were_connected(
     assert count_models(grid) == expected - 1
 
 
-@pytest.mark.ci
 def test_an_outage_after_a_resume_evicts_nobody(tmp_path):
     fleet = Fleet(4)
     grid = CompressedGrid(fleet, checkpoint=tmp_path / "run")
@@ -259,7 +249,6 @@ def test_an_outage_after_a_resume_evicts_nobody(tmp_path):
     assert count_models(grid) == 4
 
 
-@pytest.mark.ci
 def test_failures_of_the_reference_folder_are_logged_once(tmp_path):
     path = tmp_path / "run"
     (tmp_path / "run.references").write_text("a file, not a folder")

@@ -59,13 +59,11 @@ def test_compression_gets_no_try_in_the_last_rounds_after_a_rollback(num_rounds,
     assert set(stages[8:]) == {Fallback.NONE if tries else Fallback.UNCOMPRESSED}
 
 
-@pytest.mark.ci
 def test_a_resumed_run_continues_its_pause(tmp_path):
     found = trace_stages({4, 6, 9}, 7, 11, 14, path=tmp_path / "run.ckpt")
     assert found == trace_stages({4, 6, 9}, 14)
 
 
-@pytest.mark.ci
 def test_the_warning_names_the_length_of_the_pause():
     with logged() as lines:
         trace_stages({4, 6}, 7)
@@ -78,7 +76,6 @@ def is_orthogonal(q):
     return np.abs(q @ q.T - np.eye(len(q))).max() < 1e-3
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 @pytest.mark.parametrize("num_rounds", [3, 8, 20])
 def test_an_app_that_tolerates_no_error_ends_with_a_valid_model(

@@ -92,7 +92,6 @@ def likelihoods(strategy: Strategy, compressed: bool) -> list[float]:
     return seen
 
 
-@pytest.mark.ci
 def test_a_gaussian_mixture_trains_like_plain_flower() -> None:
     RNG.bit_generator.state = np.random.default_rng(5).bit_generator.state
     plain = likelihoods(FedAvg(fraction_evaluate=0.0), compressed=False)
@@ -127,7 +126,6 @@ def rotated(num_rounds: int) -> np.ndarray:
 @pytest.mark.parametrize("make", [FedAvg, FedMedian])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
 @pytest.mark.usefixtures("both_shard_sizes")
-@pytest.mark.quick_cases("usual shards-None-FedAvg")
 def test_array_that_must_be_lossless_is_named(
     make: type[FedAvg], downlink: str | None
 ) -> None:
@@ -154,7 +152,6 @@ def test_array_that_must_be_lossless_is_named(
     assert lost <= 5  # the harmful round, two tries, the probe and the last failure
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("stop", [1, 2, 3, 4])
 def test_a_resumed_run_falls_back_like_a_whole_one(stop: int, tmp_path: Path) -> None:
     def run(*ends: int) -> np.ndarray:
@@ -193,7 +190,6 @@ def test_only_a_fallback_after_failures_outlasts_a_resume(cause, expected) -> No
     assert resumed.fallback is expected
 
 
-@pytest.mark.ci
 def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
     """The loop owns the model, so the grid cannot roll it back."""
     grid = CompressedGrid(LoopbackGrid(app_of(rotate), 4), "*: topk(k=30)")
@@ -206,7 +202,6 @@ def test_a_custom_loop_gets_advice_on_which_array_to_make_exact() -> None:
 
 
 @pytest.mark.parametrize("num_failures", [1, 2])
-@pytest.mark.quick_cases("2")
 def test_compression_resumes_after_a_transient_failure(num_failures: int) -> None:
     calls, noise = iter(range(10**6)), np.random.default_rng(0)
 
@@ -227,7 +222,6 @@ def test_compression_resumes_after_a_transient_failure(num_failures: int) -> Non
 
 @pytest.mark.parametrize("wraps_grid", [False, True])
 @pytest.mark.parametrize("downlink", [None, "topk(fraction=0.05)"])
-@pytest.mark.quick_cases("None-False")
 def test_clients_that_need_the_exact_global_model_lose_one_round(
     downlink: str | None, wraps_grid: bool
 ) -> None:
@@ -283,7 +277,6 @@ def train_through_outage(rounds, front_end, error, **settings):
     return wrapper.ledger
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("front_end", [Compressed, CompressedGrid])
 @pytest.mark.parametrize("first", [2, 3])
 def test_compression_returns_after_a_long_outage(first, front_end) -> None:
@@ -297,7 +290,6 @@ def test_compression_returns_after_a_long_outage(first, front_end) -> None:
     assert rows[-1]["bytes_down"] < rows[-1]["bytes_down_dense"] / 4
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("resumes", [False, True])
 def test_silent_clients_do_not_end_a_run_that_has_worked(resumes, tmp_path) -> None:
     lost = {(e, node): Fault(reply=LOST) for e in range(3, 9) for node in range(2)}
@@ -349,7 +341,6 @@ def test_diverged_training_does_not_end_a_run(factor, feedback) -> None:
 @pytest.mark.parametrize(
     "outage", [[1, 2, 3], [2], [2, 3], [3, 4, 5], [2, 3, 5, 6]], ids=str
 )
-@pytest.mark.quick_cases("[2]", "[3, 4, 5]")
 def test_an_outage_costs_neither_a_finished_round_nor_the_savings(outage) -> None:
     def step(arrays: Arrays, round_: int) -> Arrays:
         if round_ in outage:
@@ -363,7 +354,6 @@ def test_an_outage_costs_neither_a_finished_round_nor_the_savings(outage) -> Non
     assert last["bytes_down"] < last["bytes_down_dense"] / 2
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("model", ["of the clients", "zeros", "random"])
 def test_compression_is_blamed_only_for_a_model_that_it_has_changed(model) -> None:
     w = np.random.default_rng(0).normal(size=(100, 80)).astype(np.float32)
@@ -395,7 +385,6 @@ def test_an_app_that_always_fails_triggers_no_recovery() -> None:
     assert not any("failed on a model" in line for line in lines)
 
 
-@pytest.mark.ci
 def test_failures_of_some_clients_trigger_no_recovery() -> None:
     """Six of eight clients have no data, which is no fault of compression."""
 
@@ -414,7 +403,6 @@ def test_failures_of_some_clients_trigger_no_recovery() -> None:
     np.testing.assert_allclose(result.arrays["w"].numpy(), 3, atol=0.1)
 
 
-@pytest.mark.ci
 def test_arrays_compressed_only_on_the_downlink_are_named_first() -> None:
     """Clients return `probs` losslessly, so only the downlink can break it."""
 

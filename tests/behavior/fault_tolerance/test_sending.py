@@ -16,8 +16,6 @@ from tests.support import decentralised_runs as federation
 from tests.support.downlink_runs import DOWNLINK, UPLINK, inner
 from tests.support.small_runs import NUM_NODES, logged, quadratic_app, train
 
-pytestmark = pytest.mark.ci
-
 TIMEOUT = 600.0
 
 

@@ -49,7 +49,6 @@ def train(
     return result.arrays, grid, lines
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "ef(precision=bfloat16)"])
 def test_files_survive_restarts_and_the_context_does_not(
     tmp_path: Path, feedback: str
@@ -65,7 +64,6 @@ def test_files_survive_restarts_and_the_context_does_not(
     assert distance(baseline, in_context) > 1e-3
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_deleted_files_count_as_lost_state(tmp_path: Path, feedback: str) -> None:
     baseline, _, _ = train(ContextHome(), feedback, restarts=False)
@@ -81,7 +79,6 @@ def test_deleted_files_count_as_lost_state(tmp_path: Path, feedback: str) -> Non
     assert any("state is lost" in line for line in lines) == (feedback == "ef21")
 
 
-@pytest.mark.ci
 def test_large_state_of_simulations_is_not_stored_in_contexts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,8 +14,6 @@ from tests.generated.changing_models import (
     check_federation,
 )
 
-pytestmark = pytest.mark.ci
-
 OTHERS = st.integers(1, NUM_CLIENTS - 1)  # client 0 always replies
 MISHAPS = st.tuples(
     st.sampled_from(["lost reply", "lost request", "restart"]),
@@ -31,7 +29,6 @@ ROUNDS = st.builds(
 )
 
 
-@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_each_client_receives_its_model_at_a_fraction_of_its_size(front_end):
     @settings(

@@ -9,8 +9,6 @@ from tests.generated.checking import Tally, check_app
 from tests.generated.process import observe_app
 from tests.generated.properties import every_client
 
-pytestmark = pytest.mark.ci
-
 APP = App((ArraySpec((72, 64)),), downlink="waterfill(nmse=0.02)", num_clients=3)
 APPS = {
     "late first model": replace(APP, downlink="topk(fraction=0.3)", absent=(1, 2)),

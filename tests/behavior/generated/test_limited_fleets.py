@@ -106,8 +106,6 @@ def check_site(plan: Plan, fleet: Fleet, site: int) -> None:
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.ci
-@pytest.mark.ci_sample(1)
 def test_limits_and_noise_hold_and_the_run_ends(front_end: str) -> None:
     def check(plan: Plan) -> None:
         if front_end == "FedBuff":  # no wrapper runs its loop

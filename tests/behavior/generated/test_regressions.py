@@ -8,8 +8,6 @@ from tests.generated.app import App, ArraySpec, Mishap
 from tests.generated.checking import Tally, check_app
 from tests.generated.properties.compare import Violation
 
-pytestmark = pytest.mark.ci
-
 REGRESSIONS = {
     "a lost first reply is followed by one replayed delta": App(
         arrays=(ArraySpec(shape=(160, 128)),),

@@ -9,8 +9,6 @@ from tests.generated.secure.app import THEMES, Array, Mishap, Round, SecureApp, 
 from tests.generated.secure.oracle import check_app, check_rounds
 from tests.generated.secure.running import Federation
 
-pytestmark = pytest.mark.ci
-
 _INEXACT = {"mean within a window's error", "inexact mean with a warning"}
 #: A check that the sample of each theme must reach.
 _CHECKS = {
@@ -27,7 +25,6 @@ def check_theme(theme: str, count: int, *, compresses: bool = True) -> Counter[s
     return sum((check_app(app, compresses=compresses) for app in apps), Counter())
 
 
-@pytest.mark.ci_sample(2)
 @pytest.mark.parametrize("theme", THEMES)
 def test_each_mean_is_within_its_error_or_warns(theme: str) -> None:
     checks = check_theme(theme, 12 if theme == "anything" else 5)

@@ -16,8 +16,6 @@ from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
 from tests.support.held_bytes import count_held_bytes
 from tests.support.small_runs import app_of, record_of
 
-pytestmark = pytest.mark.ci
-
 NUM_ROUNDS = 45
 #: By this round, the unanswered requests have reached their limit of 8 per client.
 FULL_ROUND = 30
@@ -98,7 +96,6 @@ def run_loop(nodes: Departures, style: str, **settings) -> list[int]:
     return sizes
 
 
-@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize(
     ("style", "answers", "settings"),
     [

@@ -10,7 +10,6 @@ DAY = 86_400.0
 
 
 @pytest.mark.parametrize("days", [-3, 3, 20_000])
-@pytest.mark.quick_cases("20000")
 def test_clients_train_and_evaluate_however_far_their_clocks_are_off(days, monkeypatch):
     clock, proxies = Clock(monkeypatch), wrapped()
     for proxy in proxies:

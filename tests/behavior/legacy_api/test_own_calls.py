@@ -33,8 +33,6 @@ from tests.support.legacy_runs import (
     wrapped,
 )
 
-pytestmark = pytest.mark.ci
-
 TOPK = "topk(fraction=0.1)"
 
 

@@ -57,7 +57,6 @@ STRATEGIES = {
 
 
 @pytest.mark.parametrize("name", STRATEGIES)
-@pytest.mark.quick_cases("FedAvg")
 def test_lossless_compression_trains_the_plain_model(name):
     expected, plain_history = train(STRATEGIES[name](), plain())
     model, history = train(Compressed(STRATEGIES[name](), LOSSLESS), wrapped())
@@ -66,7 +65,6 @@ def test_lossless_compression_trains_the_plain_model(name):
     np.testing.assert_allclose(*losses, rtol=1e-4)
 
 
-@pytest.mark.slow
 def test_defaults_reach_the_plain_model_with_fewer_bytes():
     dense, proxies, strategy = plain(), wrapped(), Compressed(fedavg())
     expected, _ = train(fedavg(), dense, 12)
@@ -82,7 +80,6 @@ def test_defaults_reach_the_plain_model_with_fewer_bytes():
         assert sent < counted + 500 * 2 * 12 * NUM_CLIENTS  # headers only
 
 
-@pytest.mark.slow
 def test_error_feedback_delivers_what_compression_drops():
     class Constant(Quadratic):
         def fit(self, parameters, config):
@@ -162,7 +159,6 @@ def test_the_signature_shows_the_settings():
     assert {"uplink", "resume"} <= inspect.signature(Compressed).parameters.keys()
 
 
-@pytest.mark.slow
 def test_a_subclass_of_compressed_can_override_legacy_methods():
     class Counting(Compressed):
         num_calls = 0
@@ -233,7 +229,6 @@ def test_partial_participation_registers_only_sampled_clients():
 
 @pytest.mark.parametrize("key", ["lr", "learning_rate"])
 @pytest.mark.parametrize("kind", [float, str])
-@pytest.mark.quick_cases("float-lr")
 def test_residuals_are_rescaled_when_the_learning_rate_changes(key, kind):
     """An update of round 1 that arrives in round 2 is multiplied by 0.1 / 0.2."""
 
@@ -257,7 +252,6 @@ def test_residuals_are_rescaled_when_the_learning_rate_changes(key, kind):
     np.testing.assert_allclose(model[:2] + 3, [2.0, 0.5], rtol=1e-3)
 
 
-@pytest.mark.slow
 def test_feedback_with_a_server_side_sum_works_for_every_strategy():
     expected, _ = train(fedavg(), plain(), 10)
     strategy = Compressed(fedavg(), "topk(fraction=0.5)", "ef21", downlink=None)
@@ -274,7 +268,6 @@ def test_uplink_none_only_counts_bytes():
     assert strategy.ledger.round(2)["bytes_up"] == NUM_CLIENTS * size
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["FedAvg", "FedAdam", "FedAvgM"])
 def test_a_resumed_run_ends_with_the_uninterrupted_model(name, tmp_path):
     class Ordered(Compressed):
@@ -301,7 +294,6 @@ def test_a_resumed_run_ends_with_the_uninterrupted_model(name, tmp_path):
     assert [row["num_replies"] for row in ledger.rounds()] == [NUM_CLIENTS] * 4
 
 
-@pytest.mark.slow
 def test_resuming_needs_no_initial_parameters_but_rejects_another_model(tmp_path):
     path = tmp_path / "checkpoint"
     for name, initial in ("asked", None), ("given", options()["initial_parameters"]):
@@ -316,7 +308,6 @@ def test_resuming_needs_no_initial_parameters_but_rejects_another_model(tmp_path
         train(Compressed(other, resume=path), wrapped(), 3)
 
 
-@pytest.mark.slow
 def test_clients_built_for_every_call_keep_their_residuals():
     def run(proxies):
         return train(Compressed(fedavg(), TOPK, downlink=TOPK), proxies, 4)[0]
@@ -328,7 +319,6 @@ def test_clients_built_for_every_call_keep_their_residuals():
     assert distance(run(rebuilt), run(wrapped())) < 1e-5
 
 
-@pytest.mark.slow
 def test_without_registration_no_properties_are_requested(monkeypatch):
     monkeypatch.delattr(LocalProxy, "get_properties")
     clients = [CompressedClient(LargeQuadratic(i)) for i in range(NUM_CLIENTS)]

@@ -32,12 +32,3 @@ def test_the_cnn_example_trains_with_compressed_updates(
     accuracy, share = learn(2, 3, monkeypatch)  # one round would be lossless
     assert accuracy > 0.1  # chance level
     assert share < 0.1
-
-
-@pytest.mark.slow
-def test_the_cnn_example_reaches_its_accuracy_and_compression(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    accuracy, share = learn(7, 10, monkeypatch)
-    assert accuracy > 0.85
-    assert share < 1 / 30

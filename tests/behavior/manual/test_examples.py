@@ -139,7 +139,6 @@ def test_the_log_explains_an_array_that_clients_keep(caplog):
     assert "list it in personal=[...]" in caplog.text
 
 
-@pytest.mark.ci
 def test_a_small_model_in_float64_saves_bytes_only_on_request(caplog):
     strategy = federate(Compressed(create_fedavg(), seed=0), dtype=torch.float64)
     assert 'small and in float64, so "auto" is lossless' in caplog.text
@@ -189,7 +188,6 @@ def quickstart(monkeypatch, tmp_path):
     )
 
 
-@pytest.mark.ci
 def test_the_app_of_the_quickstart_trains(caplog, quickstart):
     client, server, config = quickstart
     server["app"](
@@ -211,7 +209,6 @@ def test_the_app_of_the_deployment_guide_resumes(caplog, quickstart, tmp_path):
     assert names["task"].evaluate(4, model)["accuracy"] > 0.8
 
 
-@pytest.mark.ci
 def test_the_advice_for_lost_accuracy_is_more_precise_in_every_round():
     def add_noise(weight):
         return step(weight) + 0.02 * torch.randn_like(weight)

@@ -12,7 +12,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from PIL import Image
 from sklearn.datasets import load_digits, load_wine
 
 from simulations.data import load_dataset
@@ -20,20 +19,7 @@ from simulations.data.custom.splitting import choose_test_samples
 from simulations.runner.arguments import read_arguments
 from simulations.runner.in_process import train_over_loopback
 from simulations.storage.results import RunFolder
-from tests.support import simulation_runs
-from tests.support.sources import ROOT
-
-PAGE = (ROOT / "docs" / "how-to" / "own-data.md").read_text("utf-8")
-PROGRAMS = ROOT / "examples" / "own-data"
-NPZ, IMAGES = re.findall(
-    r"```python\n([^`]*)```\s+```sh\nfl-lowrank simulate (.*?)\n", PAGE, re.DOTALL
-)
-
-
-def prepare_npz():
-    code, command = NPZ
-    exec(code, {})
-    return command.split()
+from tests.manual.own_data_page import PAGE, PROGRAMS, prepare_images
 
 
 def prepare_table():
@@ -43,18 +29,6 @@ def prepare_table():
     x = x.assign(cellar=cellar, year=1990, Churn=y.map("wine {}".format))
     x.to_csv("churn.csv")
     return re.search(r"simulate (--dataset churn\.csv.*)", PAGE)[1].split()
-
-
-def prepare_images():
-    code, command = IMAGES
-    Path("task.py").write_text(code)
-    digits = load_digits(n_class=4)
-    for index, label in enumerate(digits.target[:200]):
-        folder = Path("images", f"digit {label}")
-        folder.mkdir(parents=True, exist_ok=True)
-        pixels = (15 * digits.images[index]).astype(np.uint8)
-        Image.fromarray(pixels).save(folder / f"{index}.png")
-    return [*command.split(), "--num-clients", "3"]
 
 
 def prepare_sites():
@@ -73,7 +47,6 @@ def _enter_users_folder(tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("prepare", "num_clients"),
     [(prepare_images, 3), (prepare_sites, 8)],
@@ -85,21 +58,6 @@ def test_a_recipe_learns(prepare, num_clients, tmp_path):
     assert RunFolder(tmp_path).read_rounds()[-1]["accuracy"] > 0.6
 
 
-@pytest.mark.slow
-def test_the_first_command_reaches_the_stated_accuracy(capsys):
-    arguments = read_arguments(prepare_npz())
-    (run,), root = arguments.runs, arguments.root
-    train_over_loopback(run.num_clients, replace(run.settings, out=str(root)))
-    assert RunFolder(root).read_rounds()[-1]["accuracy"] > 0.9
-    Path("digits.npz").unlink()
-    exec(re.search(r"```python\n(from fl_lowrank[^`]*)", PAGE)[1], {})
-    run_path(PROGRAMS / "predict_samples.py")
-    w1, b1, w2, b2 = (x.numpy() for x in torch.load(root / "model.pt").values())
-    logits = (load_digits().data[:5] / 16 @ w1.T + b1).clip(0) @ w2.T + b2
-    assert capsys.readouterr().out == f"{list(map(str, logits.argmax(axis=1)))}\n"
-
-
-@pytest.mark.ci
 def test_a_table_learns_and_its_model_classifies_new_rows(capsys):
     arguments = read_arguments([*prepare_table(), "--num-rounds", "4"])
     (run,), root = arguments.runs, arguments.root
@@ -141,19 +99,3 @@ def test_the_program_for_tables_treats_missing_cells_as_training_does(monkeypatc
 def test_the_program_for_tables_raises_on_other_cells(row, monkeypatch):
     with pytest.raises(ValueError, match=r"'high'|too large|unknown categories"):
         encode_rows(row, monkeypatch)
-
-
-@pytest.mark.slow(minutes=2)
-def test_ray_and_parallel_jobs_train_the_same_model(tmp_path):
-    command = [*prepare_images(), "--num-rounds", "2", "--uplink", "identity()"]
-    command += ["--model", "task:Net"]
-    for engine in "flower", "loopback":
-        flags = ["--engine", engine, "--name", engine, "--num-jobs", "2"]
-        ended = simulation_runs.run(
-            tmp_path, *command, *flags, environment=simulation_runs.ONE_WORKER
-        )
-        assert ended.exit_code == 0, ended.stderr
-        assert ended.stdout.count("160 training and 40 test samples") == 1
-    folders = tmp_path.glob("runs/*/*/seed-0")
-    losses = [RunFolder(folder).read_rounds()[-1]["loss"] for folder in folders]
-    assert losses == pytest.approx([losses[0]] * 4, rel=1e-3)

@@ -1,17 +1,14 @@
 """A change of the precision policy outdates the stored runs that it can affect."""
 
 import json
-from dataclasses import replace
 
 import pytest
 
-from benchmarks import accuracy
 from benchmarks.manual import comparison
 from benchmarks.manual.catalog import load_results
 from benchmarks.manual.results import FOLDER, Benchmark, Results
 from fl_lowrank import defaults
 from fl_lowrank.downlink import precision
-from fl_lowrank.strategies.precision.policy import PrecisionPolicy
 
 #: Some stored runs of each kind: their benchmarks, and a part of their settings.
 RUNS = {
@@ -80,7 +77,6 @@ def find_outdated(folder):
         ),
     ],
 )
-@pytest.mark.quick_cases("absence")
 def test_a_constant_outdates_the_runs_of_its_mechanism(
     constant, value, outdated, folder, monkeypatch
 ):
@@ -116,7 +112,6 @@ LOOSE_PAIR = defaults.SpecPair(LOOSE, LOOSE)
         ("precise", {"uplink": LOOSE}, {"precise"}),
     ],
 )
-@pytest.mark.quick_cases("without feedback")
 def test_a_preset_outdates_the_runs_that_use_the_changed_part(
     preset, change, outdated, folder, monkeypatch
 ):
@@ -126,7 +121,6 @@ def test_a_preset_outdates_the_runs_that_use_the_changed_part(
     assert find_outdated(folder) == outdated
 
 
-@pytest.mark.ci
 def test_a_new_preset_or_an_unused_constant_outdates_nothing(folder, monkeypatch):
     monkeypatch.setitem(defaults.PRESETS, "new", defaults.Preset(LOOSE, LOOSE))
     monkeypatch.setattr(defaults, "NEW_UPLINK", LOOSE, raising=False)
@@ -152,18 +146,3 @@ def test_saving_keeps_no_outdated_run(tmp_path, monkeypatch):
     monkeypatch.setattr(precision, "START_NMSE", 0.5)
     Results(path, benchmark).save()
     assert Results(path, benchmark).list_missing() == [{"compressed": True}]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [x for x, task in accuracy.TASKS.items() if task.run])
-def test_a_method_shows_the_traits_that_its_task_declares(name, monkeypatch):
-    observe, seen = PrecisionPolicy.observe_model, []
-
-    def record(*arguments):
-        seen.append(observe(*arguments))
-        return seen[-1]
-
-    monkeypatch.setattr(PrecisionPolicy, "observe_model", record)
-    task = accuracy.TASKS[name]
-    accuracy.run_task(replace(task, num_rounds=6), 0, {})
-    assert seen[-1] == task.observed

@@ -84,7 +84,6 @@ def read_lowest_ratio(row):
     return float(re.search(rf"\| .*{row}.*?\*\*(\d+)", BENCHMARKS)[1])
 
 
-@pytest.mark.ci
 def test_each_printed_setting_saves_what_the_readme_claims():
     names = run_two_lines()
     _, default = measure_ratios(names["app"], names["strategy"])
@@ -98,7 +97,6 @@ def test_each_printed_setting_saves_what_the_readme_claims():
     assert low_rank > 10
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("family", ["sparse_dithering", "md_weighted_greedy"])
 def test_the_other_families_of_the_guide_save_as_much(family):
     guide = (ROOT / "docs" / "guide" / "tuning.md").read_text("utf-8")

@@ -7,7 +7,6 @@ from benchmarks.manual import bars, training
 from benchmarks.manual.catalog import load_results
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("compressed", [False, True])
 def test_the_code_reproduces_a_stored_run(compressed: bool) -> None:
     """Machines round differently, so the figures need not be equal."""

@@ -15,8 +15,6 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support import digit_apps, legacy_runs
 from tests.support.sources import ROOT
 
-pytestmark = pytest.mark.ci
-
 PAGE = (ROOT / "docs" / "how-to" / "tracking.md").read_text("utf-8")
 WRITER, MESSAGE_API, LEGACY_ON_CLIENTS, LEGACY_ON_SERVER = re.findall(
     r"```python\n(.*?)```", PAGE, re.DOTALL

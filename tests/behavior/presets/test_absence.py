@@ -95,14 +95,12 @@ def test_new_and_long_absent_clients_keep_the_tight_target():
     assert count_tight_updates(ledger) == 2
 
 
-@pytest.mark.ci
 def test_clients_that_return_within_ten_rounds_give_the_same_model():
     rounds = [[0], [1], *[[0]] * 7, [2], [0], [1], [2]]
     np.testing.assert_array_equal(run(rounds)[1], run(rounds, uplink=DEFAULT_UPLINK)[1])
 
 
 @pytest.mark.parametrize(("preset", "nmse"), [("default", 0.02), ("compact", 0.1)])
-@pytest.mark.quick_cases("default-0.02")
 def test_a_client_without_state_is_absent_since_the_start(preset, nmse):
     loop = Loop(preset=preset)
     for round_ in 9, 10, 15:
@@ -122,7 +120,6 @@ def test_an_absent_client_has_no_bit_limit():
     assert [request.max_bits for request in loop.requests[-2:]] == [0.0, 1.0]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "settings",
     [
@@ -141,7 +138,6 @@ def test_other_settings_hold_as_they_are(settings, tmp_path):
     assert not any(r.follows_absence or r.stateless_nmse for r in loop.requests)
 
 
-@pytest.mark.ci
 def test_a_busy_client_is_not_absent():
     loop = Loop()
     slow = loop.push(1, client=1)
@@ -152,7 +148,6 @@ def test_a_busy_client_is_not_absent():
     assert count_tight_updates(loop.grid.ledger) == 1  # that of the other client
 
 
-@pytest.mark.ci
 def test_an_evaluation_does_not_end_an_absence():
     loop = Loop()
     loop.exchange(1)
@@ -161,7 +156,6 @@ def test_an_evaluation_does_not_end_an_absence():
     assert loop.exchange(25) == TIGHT
 
 
-@pytest.mark.ci
 def test_the_target_relaxes_again_after_tight_updates():
     loop = Loop()
     for round_ in 1, 2, 30, 31:
@@ -169,7 +163,6 @@ def test_the_target_relaxes_again_after_tight_updates():
     assert loop.exchange(32) == meets(0.3)
 
 
-@pytest.mark.ci
 def test_absences_survive_a_resume(tmp_path):
     rounds, grid = [[1], *[[0]] * 11, [1]], create_grid()
     run(rounds[:11], grid, checkpoint=tmp_path / "run")
@@ -178,7 +171,6 @@ def test_absences_survive_a_resume(tmp_path):
     assert count_tight_updates(ledger) == 1
 
 
-@pytest.mark.ci
 def test_one_short_gap_does_not_relax_the_target_of_a_rarely_sampled_fleet():
     loop = Loop()
     for client in 0, 1:
@@ -199,7 +191,6 @@ def test_the_absences_of_the_fleet_count_for_ten_rounds():
     assert len(absences.by_round) == 11
 
 
-@pytest.mark.ci
 def test_the_absences_of_the_fleet_survive_a_resume(tmp_path):
     first = Loop(checkpoint=tmp_path / "run")
     for client in range(3):
@@ -211,7 +202,6 @@ def test_the_absences_of_the_fleet_survive_a_resume(tmp_path):
     assert first.exchange(22) == TIGHT
 
 
-@pytest.mark.ci
 def test_the_legacy_api_counts_absences():
     class Late(legacy.FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):

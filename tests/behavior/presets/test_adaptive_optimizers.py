@@ -25,7 +25,6 @@ def measure_last_round(ledger):
 
 @pytest.mark.parametrize("spec", ["auto", MOMENTUM_DOWNLINK])
 @pytest.mark.parametrize("optimizer", [FedAdam, FedAdagrad, FedYogi])
-@pytest.mark.quick_cases("FedAdam-auto")
 def test_the_downlink_follows_large_server_steps(optimizer, spec):
     inner = optimizer(fraction_evaluate=0.0, eta=0.03, tau=1e-9)
     strategy = Compressed(inner, downlink=spec, seed=0)
@@ -33,7 +32,6 @@ def test_the_downlink_follows_large_server_steps(optimizer, spec):
     assert measure_last_round(strategy.ledger)[1] < 0.1
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("dtype", "expected"), [("f4", 0.05), ("f8", 0.1)])
 def test_a_ratio_refers_to_the_initial_dtypes_also_after_a_resume(
     dtype, expected, tmp_path

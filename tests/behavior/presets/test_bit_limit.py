@@ -80,7 +80,6 @@ def test_only_a_client_with_a_residual_is_limited():
     ],
     ids=lambda settings: next(iter(settings)),
 )
-@pytest.mark.ci
 def test_other_runs_have_no_limit(settings):
     defaults = {"inner": FedAvg(fraction_evaluate=0.0), "start": START[:6000]}
     _, requests = run(num_rounds=2, **defaults | settings)
@@ -88,7 +87,6 @@ def test_other_runs_have_no_limit(settings):
 
 
 @pytest.mark.parametrize("cause", [None, "refactoring", "variates"])
-@pytest.mark.ci
 def test_the_server_withholds_the_limit(cause, monkeypatch):
     if cause == "refactoring":
         monkeypatch.setattr(
@@ -105,7 +103,6 @@ def test_the_server_withholds_the_limit(cause, monkeypatch):
     assert requests[-1].max_bits == (0.0 if cause else 1.0)
 
 
-@pytest.mark.ci
 def test_nothing_changes_after_round_20():
     uplink = Uplink(parse_scheduled(DEFAULT_UPLINK), "", (), is_default=True)
     assert choose_targets(uplink, Observations(), 19).max_bits == 1.0
@@ -121,7 +118,6 @@ def test_nothing_changes_after_round_20():
         pytest.param(START.ravel(), 0.1, id="flat"),
     ],
 )
-@pytest.mark.ci
 def test_the_limit_does_not_increase_the_bytes(start, scale):
     limited, unlimited = (
         run(OneClient(0, 0), 2, start, scale, uplink=spec)[0][-1]["bytes_up"]
@@ -135,7 +131,6 @@ def test_the_limit_does_not_increase_the_bytes(start, scale):
     [{}, {"told": Waterfill(overall=0.2)}],
     ids=["search", "step"],
 )
-@pytest.mark.ci
 def test_the_limit_covers_all_shards_but_no_frozen_array(server, monkeypatch):
     monkeypatch.setenv("FL_LOWRANK_SHARD_BYTES", "2000000")
     update = {str(i): Rng(i).normal(400_000) ** 3 for i in range(3)}
@@ -144,14 +139,12 @@ def test_the_limit_covers_all_shards_but_no_frozen_array(server, monkeypatch):
     assert 0.9 * 150_000 <= size <= 1.11 * 150_000
 
 
-@pytest.mark.ci
 def test_the_limit_is_dropped_if_it_would_make_an_array_uneven():
     """Relative precision would persist, and cost more than the later error targets."""
     rounds, _ = run(OneClient(0, 0), 2, START**3, 0.1)
     assert 0.002 < rounds[-1]["nmse"] < 0.005
 
 
-@pytest.mark.ci
 def test_most_does_not_increase_the_bytes_of_a_large_update():
     limited, unlimited = (
         run(OneClient(0), 1, START[:2000], 2.0, uplink=spec)[0][-1]["bytes_up"]
@@ -160,7 +153,6 @@ def test_most_does_not_increase_the_bytes_of_a_large_update():
     assert limited <= unlimited
 
 
-@pytest.mark.ci
 def test_the_limit_yields_to_the_last_error_target():
     update = {"w": Rng(0).normal(2_000_000)}
     size, nmse = encode(ModelCodec(SPEC).with_bit_limit(0.6), update)

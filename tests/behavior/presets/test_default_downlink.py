@@ -54,7 +54,6 @@ def downlink_fraction(strategy: Compressed, last: int = 0) -> float:
         (10_000, {"uplink": "identity()", "downlink": True}, False),
     ],
 )
-@pytest.mark.quick_cases("default")
 def test_downlink_is_compressed_by_default_if_the_uplink_is(
     size: int, settings: dict[str, Any], is_whole: bool
 ) -> None:
@@ -106,7 +105,6 @@ def test_downlink_spec_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     assert list(filter(None, found)) == expected
 
 
-@pytest.mark.slow
 def test_custom_loops_compress_the_downlink() -> None:
     grid = CompressedGrid(LoopbackGrid(app_of(step), NUM_NODES))
     inner = FedAvg(fraction_evaluate=0.0)

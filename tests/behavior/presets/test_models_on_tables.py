@@ -8,7 +8,6 @@ from benchmarks import accuracy
 from benchmarks.tasks.table_tasks import TASKS
 
 
-@pytest.mark.ci
 def test_the_default_keeps_the_accuracy_that_compact_loses():
     task = replace(TASKS["wide"], num_rounds=5)
     plain, default, compact = (

@@ -1,11 +1,8 @@
 """A limitation in docs/guide/limits.md costs little, also with its setting."""
 
 import numpy as np
-import pytest
 
 from benchmarks import limits
-
-pytestmark = pytest.mark.ci
 
 
 def test_a_nearly_solved_task_has_the_loss_of_plain_flower():

@@ -15,8 +15,6 @@ from tests.generated.app import App, ArraySpec
 from tests.generated.front_ends import run_app
 from tests.support.small_runs import app_of, record_of, train
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.mark.parametrize(
     "front_end", ["Compressed", "CompressedGrid", "legacy", "FedBuff"]
@@ -75,7 +73,6 @@ def test_a_preset_can_be_assigned_and_an_unknown_one_is_rejected() -> None:
     assert str(strategy.downlink) == PRESETS["compact"].downlink
 
 
-@pytest.mark.slow
 def test_the_error_target_holds_when_updates_change_their_distribution() -> None:
     """The step of small, heavy-tailed updates would not suit the later ones."""
     rng, rounds = np.random.default_rng(0), []

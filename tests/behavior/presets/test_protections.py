@@ -73,7 +73,6 @@ def find_downlink_step(strategy, observed, *, evaluates):
 
 @pytest.mark.parametrize("feedback", ["ef", "plain", "w: plain; *: ef", "ef21"])
 @pytest.mark.parametrize("make", STRATEGIES.values(), ids=STRATEGIES)
-@pytest.mark.quick_cases("FedAvg-ef", "FedAvgM-w: plain; *: ef")
 def test_nothing_loosens_the_precise_preset(make, feedback):
     settings = {"preset": "precise", "memory": "per-node"}
     strategy = Compressed(make(), feedback=feedback, **settings)
@@ -114,7 +113,6 @@ def test_precise_has_no_looser_target_than_the_default(make, model_bytes):
 
 @pytest.mark.parametrize("preset", PRESETS)
 @pytest.mark.parametrize("make", STRATEGIES.values(), ids=STRATEGIES)
-@pytest.mark.quick_cases("FedMedian-compact")
 def test_a_switched_on_downlink_is_as_fine_as_auto_and_the_default(make, preset):
     switched, auto = (
         Compressed(make(), downlink=value, preset=preset).downlink
@@ -212,7 +210,6 @@ def test_clients_get_rules_without_auto():
         ({"downlink": "*w: topk(fraction=0.01); *: auto"}, ["downlink"]),
     ],
 )
-@pytest.mark.quick_cases("lossless uplink", "loose rule")
 def test_control_variates_warn_once_of_a_looser_spec_string(settings, warned):
     _, _, warnings = run(with_variates(), **settings)
     assert len(warnings) == len(warned)
@@ -229,7 +226,6 @@ class InTurn(FedAvg):
         return [ordered[server_round % len(ordered)]]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("uplink", "num_nodes", "warns"),
     [
@@ -249,7 +245,6 @@ def test_long_absences_warn_once_of_a_biased_spec_string(uplink, num_nodes, warn
     assert all('uplink="waterfill(nmse=0.02)"' in line for line in warnings)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["plain", "*: plain"])
 def test_clients_without_error_feedback_do_not_count_as_absent(feedback):
     arrays, inner = {"w": noise(0, (30, 20))}, FedAvg(fraction_evaluate=0.0)

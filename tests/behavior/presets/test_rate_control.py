@@ -106,7 +106,6 @@ def is_steady(ledger: Ledger) -> bool:
     return all(1 / 1.5 < a / b < 1.5 for a, b in pairwise(sizes))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [FedAvg, Annealed])
 def test_messages_meet_the_size_target_on_average(kind: type[FedAvg]) -> None:
     """The tolerance is about what two or three rounds send."""
@@ -117,7 +116,6 @@ def test_messages_meet_the_size_target_on_average(kind: type[FedAvg]) -> None:
     assert distance(found, plain(kind, 30)) < 0.1
 
 
-@pytest.mark.slow
 def test_a_grid_also_meets_the_size_target() -> None:
     grid = LoopbackGrid(app([CompressionMod()]), NUM_NODES)
     grid = CompressedGrid(grid, UPLINK, downlink=None)
@@ -127,7 +125,6 @@ def test_a_grid_also_meets_the_size_target() -> None:
     assert distance(found, plain(FedAvg)) < 0.1
 
 
-@pytest.mark.ci
 def test_a_small_budget_excludes_the_headers() -> None:
     """The headers of a message are more than half of this budget."""
     target = fll.rng.stream(96).normal(1000).numpy()
@@ -138,7 +135,6 @@ def test_a_small_budget_excludes_the_headers() -> None:
     assert np.linalg.norm(found["w"].numpy() - target) < 0.1 * np.linalg.norm(target)
 
 
-@pytest.mark.slow
 def test_the_error_target_is_met() -> None:
     uplink = "waterfill(ratio=0.02, nmse=exponential(0.001, 0.01, rounds=10))"
     strategy = Compressed(inner(), uplink, seed=0)
@@ -151,7 +147,6 @@ def test_the_error_target_is_met() -> None:
     assert distance(found, plain(FedAvg, 28)) < 0.1
 
 
-@pytest.mark.slow
 def test_a_budget_with_a_large_error_is_reported_once() -> None:
     with logged() as lines:
         strategy = Compressed(inner(), "waterfill(bytes=200)", seed=0)
@@ -164,7 +159,6 @@ def test_a_budget_with_a_large_error_is_reported_once() -> None:
     assert not any(" defers " in line for line in lines)
 
 
-@pytest.mark.slow
 def test_a_resumed_run_finds_the_same_steps(tmp_path: Path) -> None:
     def make() -> Compressed:
         return Compressed(inner(), UPLINK, checkpoint=tmp_path / "c", seed=0)
@@ -178,7 +172,6 @@ def test_a_resumed_run_finds_the_same_steps(tmp_path: Path) -> None:
     assert distance(resumed, uninterrupted) == 0.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", [UPLINK, "topk(fraction=0.02)"])
 def test_a_schedule_may_have_other_compressors_too(first: str) -> None:
     then = "topk(fraction=0.02)" if first == UPLINK else UPLINK
@@ -188,7 +181,6 @@ def test_a_schedule_may_have_other_compressors_too(first: str) -> None:
     assert not any(row["dropped"] for row in strategy.ledger.rounds())
 
 
-@pytest.mark.ci
 def test_tensors_of_two_scales_meet_the_size_target_together() -> None:
     """With one payload each, their shared step must not get finer in every round."""
     rng = np.random.default_rng(0)

@@ -41,7 +41,6 @@ def run(api, forms, **settings):
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("form", ["nothing", "token"])
-@pytest.mark.quick_cases("token-legacy")
 def test_weights_that_return_in_another_way_get_the_limit(api, form):
     errors, reasons = run(api, [form] * 3)
     assert "reshaped-replies" in reasons
@@ -50,7 +49,6 @@ def test_weights_that_return_in_another_way_get_the_limit(api, form):
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("last", ["update", "nothing"])
-@pytest.mark.quick_cases("nothing-legacy", "update-message")
 def test_the_last_reply_decides_also_after_a_resume(api, last, tmp_path):
     path, forms = tmp_path / "run.ckpt", [last, "update"]
     run(api, forms[:1], checkpoint=path)

@@ -74,7 +74,6 @@ def test_the_larger_of_floor_and_absence_applies(model_bytes, absence, up, down)
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("legacy")
 def test_every_front_end_has_the_floor(front_end):
     assert find_ratios(front_end) == [0.1, 0.1]
 
@@ -126,19 +125,16 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.quick_cases("rules", "no feedback", "switched on")
 def test_only_the_usual_auto_has_the_floor(name):
     settings, expected = SETTINGS[name]
     assert find_ratios(**settings) == expected
 
 
-@pytest.mark.ci
 def test_control_variates_get_no_floor():
     assert find_ratios(model=[*MODEL, *map(np.zeros_like, MODEL)]) == [0.01, 0.01]
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
-@pytest.mark.quick_cases("CompressedGrid")
 def test_integers_do_not_count_even_after_averaging(front_end):
     def step(arrays):
         return [1.01 * arrays[0], *arrays[1:]]
@@ -158,7 +154,6 @@ def send(grid, *models):
     assert not any(reply.has_error() for reply in replies)
 
 
-@pytest.mark.ci
 def test_the_floor_follows_the_largest_whole_model(uplinks):
     app = ClientApp(mods=[CompressionMod()])
 
@@ -181,7 +176,6 @@ def test_the_floor_follows_the_largest_whole_model(uplinks):
     assert read_ratios(grid._run.state.downlink.server.requirements.spec) == [0.01]
 
 
-@pytest.mark.ci
 def test_secure_aggregation_has_the_floor_only_on_the_downlink(uplinks):
     outcome = legacy_secure.federate(num_rounds=2, model=MODEL)
     downlink = outcome.strategy._current_run.state.downlink
@@ -190,7 +184,6 @@ def test_secure_aggregation_has_the_floor_only_on_the_downlink(uplinks):
 
 
 @pytest.mark.parametrize("name", ["switched on", "written", "precise"])
-@pytest.mark.quick_cases("switched on")
 def test_the_log_names_an_active_floor_beside_a_low_ratio(name, caplog):
     caplog.set_level(logging.INFO, "flwr")
     settings, _ = SETTINGS[name]

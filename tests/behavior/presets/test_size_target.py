@@ -90,20 +90,17 @@ def test_only_the_size_target_grows_with_the_absences(requests):
     assert default == pytest.approx(written, rel=0.02)
 
 
-@pytest.mark.ci
 def test_a_custom_loop_gets_the_larger_target(requests):
     grid = CompressedGrid(create_grid(), downlink=None)
     train(InTurn(), grid=grid, arrays=record_of(w=START), num_rounds=6)
     assert list_percents(requests) == IN_TURN
 
 
-@pytest.mark.ci
 def test_fedbuff_gets_the_larger_target(requests):
     run(create_grid(30), inner=FedBuff(2, 2, fraction_evaluate=0.0))
     assert set(list_percents(requests)) == {1, 2, 3, 4}
 
 
-@pytest.mark.ci
 def test_the_legacy_api_gets_the_larger_target(requests):
     class LegacyInTurn(legacy.FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):
@@ -125,7 +122,6 @@ def test_the_legacy_api_gets_the_larger_target(requests):
     ],
     ids=str,
 )
-@pytest.mark.quick_cases("{'feedback': 'ef21'}-1")
 def test_other_settings_keep_their_target(settings, percent, requests):
     run(create_grid(), 3, **settings)
     assert list_percents(requests) == [percent] * 3
@@ -162,7 +158,6 @@ def test_a_resume_keeps_the_factor(requests, tmp_path):
         "bytes=steps(2000, at=3, then=6000)",
     ],
 )
-@pytest.mark.quick_cases("bytes=steps(2000, at=3, then=6000)-True")
 def test_the_bytes_of_an_error_target_stay_if_the_size_target_changes(
     size, resumes, tmp_path
 ):
@@ -178,7 +173,6 @@ def test_the_bytes_of_an_error_target_stay_if_the_size_target_changes(
 
 
 @pytest.mark.parametrize(("first", "then"), [(0.02, 0.05), (0.05, 0.02)])
-@pytest.mark.quick_cases("0.02-0.05")
 def test_a_size_target_alone_changes_at_once(first, then, requests):
     uplink = f"waterfill(ratio=steps({first}, at=3, then={then}))"
     sizes = run(create_grid(1), uplink=uplink)

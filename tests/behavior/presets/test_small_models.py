@@ -55,7 +55,6 @@ def test_the_first_types_and_the_largest_size_decide(models, expected):
 
 @pytest.mark.parametrize("model", [SMALL, TINY], ids=["small", "tiny"])
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed-small")
 def test_every_front_end_is_lossless_and_says_so_once(front_end, model, caplog):
     caplog.set_level(logging.INFO, "flwr")
     outcome = run_front_end(front_end, model, num_rounds=3)
@@ -78,7 +77,6 @@ def test_every_front_end_is_lossless_and_says_so_once(front_end, model, caplog):
         ({"uplink": F16, "downlink": F16}, None),
     ],
 )
-@pytest.mark.quick_cases("downlink on")
 def test_the_log_names_only_the_lossless_direction(settings, link, caplog):
     caplog.set_level(logging.INFO, "flwr")
     run_front_end("Compressed", SMALL, **settings)
@@ -102,14 +100,12 @@ def test_the_log_names_only_the_lossless_direction(settings, link, caplog):
         ({"num_rounds": 1}, IDENTITY, None),
     ],
 )
-@pytest.mark.quick_cases("written downlink")
 def test_only_auto_changes(settings, uplink, downlink):
     outcome = run_front_end("Compressed", SMALL, **settings)
     assert (outcome.uplinks, outcome.downlink) == ([uplink], downlink)
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
-@pytest.mark.quick_cases("legacy")
 def test_the_counts_and_sums_of_a_tiny_model_stay_exact(front_end):
     totals = [np.array([5001.0]), np.array([9_951_991.0, -15_003.0, 7.0])]
     zeros = [np.zeros_like(x) for x in totals]
@@ -129,7 +125,6 @@ def test_clients_keep_short_arrays_exact_for_a_server_of_release_0_14(monkeypatc
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
-@pytest.mark.quick_cases("legacy")
 def test_integers_that_averaging_converts_do_not_end_the_choice(front_end):
     def step(arrays):
         return [*take_step(arrays[:-1]), arrays[-1] + 1]
@@ -139,7 +134,6 @@ def test_integers_that_averaging_converts_do_not_end_the_choice(front_end):
 
 
 @pytest.mark.parametrize(("downlink", "expected"), [("auto", None), (True, F16)])
-@pytest.mark.ci
 def test_control_variates_do_not_change_the_choice(downlink, expected):
     model = SMALL + [np.zeros_like(x) for x in SMALL]
     outcome = run_front_end("Compressed", model, downlink=downlink)
@@ -181,9 +175,6 @@ def convert_replies(*dtypes):
         pytest.param("FedMedian", ["f4", "f8"], id="FedMedian with float32"),
     ],
 )
-@pytest.mark.quick_cases(
-    "FedAvg with float16-Compressed", "FedMedian with float32-legacy"
-)
 def test_the_model_has_the_dtypes_of_plain_flower(front_end, strategy, dtypes):
     model = [TINY[0], TINY[1].astype("f4")]
     plain, ours = (
@@ -221,7 +212,6 @@ def test_a_client_with_another_dtype_than_most_is_averaged():
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
 @pytest.mark.parametrize("dtype", ["f8", "f4"])
 @pytest.mark.parametrize("factor", [1e9, np.nan])
-@pytest.mark.quick_cases("1000000000.0-f4-Compressed", "1000000000.0-f8-legacy")
 def test_a_diverged_reply_is_rejected_in_any_dtype(front_end, dtype, factor):
     calls = count()
 
@@ -236,7 +226,6 @@ def test_a_diverged_reply_is_rejected_in_any_dtype(front_end, dtype, factor):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
-@pytest.mark.quick_cases("legacy")
 def test_a_personal_array_stays_on_the_client_in_any_dtype(front_end):
     outcome = run_front_end(front_end, TINY, step=convert_replies("f4"), personal=1)
     assert outcome.final[0].dtype == "f4"
@@ -244,7 +233,6 @@ def test_a_personal_array_stays_on_the_client_in_any_dtype(front_end):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy"])
-@pytest.mark.quick_cases("legacy")
 def test_a_resumed_run_keeps_the_dtype_of_the_replies(front_end, tmp_path):
     path, step = tmp_path / "run.ckpt", convert_replies("f4")
     first = run_front_end(front_end, SMALL, step=step, checkpoint=path)
@@ -269,7 +257,6 @@ def test_auto_is_lossless_under_client_side_clipping_too():
         (SINGLE, {"strategy": "FedAdam"}),
     ],
 )
-@pytest.mark.quick_cases("compact")
 def test_other_runs_keep_their_preset(model, settings, caplog):
     caplog.set_level(logging.INFO, "flwr")
     assert has_preset(run_front_end("CompressedGrid", model, **settings))
@@ -277,7 +264,6 @@ def test_other_runs_keep_their_preset(model, settings, caplog):
 
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
-@pytest.mark.quick_cases("Compressed")
 def test_the_preset_returns_for_good_after_a_placeholder(front_end, tmp_path):
     def step(arrays):
         return take_step(LARGE if arrays[0].size == 1 else arrays)
@@ -296,7 +282,6 @@ def test_the_preset_returns_for_good_after_a_placeholder(front_end, tmp_path):
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
 @pytest.mark.parametrize("is_old", [False, True])
-@pytest.mark.quick_cases("False-CompressedGrid", "True-legacy")
 def test_a_resumed_run_keeps_its_choice(front_end, is_old, tmp_path, monkeypatch):
     def omit_choice(state, model, save=RunState.state_dict):
         return save(state, model) | {
@@ -312,7 +297,6 @@ def test_a_resumed_run_keeps_its_choice(front_end, is_old, tmp_path, monkeypatch
     assert ((resumed.uplinks, resumed.downlink) == ([IDENTITY], None)) != is_old
 
 
-@pytest.mark.ci
 def test_a_loop_that_resumes_with_a_widened_model_keeps_its_preset(tmp_path):
     path = tmp_path / "run.ckpt"
     first = run_front_end("CompressedGrid", SINGLE, strategy="FedAdam", checkpoint=path)
@@ -342,7 +326,6 @@ def test_the_mean_keeps_probabilities_that_fall_by_many_decades(settings):
 
 @pytest.mark.parametrize("front_end", ["Compressed", "legacy", "CompressedGrid"])
 @pytest.mark.parametrize("second", [np.ones((2, 2)), np.eye(2)], ids=["ones", "eye"])
-@pytest.mark.quick_cases("eye-Compressed")
 def test_a_placeholder_may_have_ones(second, front_end):
     moments = [
         np.array([48.137, 2021.0]),

@@ -13,7 +13,6 @@ from tests.support.small_runs import app_of, record_of, record_requests, train
 START, CHANGE, NOISE = np.random.default_rng(0).normal(size=(3, 80, 60)).astype("f4")
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     ("first", "second", "spec", "expected"),
     [

@@ -46,7 +46,6 @@ def test_the_defaults_are_those_of_other_strategies(name):
         {"uplink": "randk(fraction=0.5)", "feedback": "plain"},
     ],
 )
-@pytest.mark.quick_cases("defaults")
 def test_no_uplink_lengthens_an_update(settings):
     """The one client repeats an update of norm 1, so that a residual builds up."""
     weights, _ = create_model()
@@ -82,7 +81,6 @@ def test_no_window_follows_the_secure_sum(caplog):
         ({"uplink": "waterfill(nmse=linear(0.1, 0.2, rounds=5))"}, None),
     ],
 )
-@pytest.mark.quick_cases("efdiana")
 def test_an_unsafe_setting_runs_with_one_warning(settings, words, caplog):
     ours = federate(num_rounds=2, wrap=wrap_with(**settings), **UNMASKED)
     assert list(ours.inner.means) == [1, 2]

@@ -205,7 +205,6 @@ FAULTS = {
 
 @pytest.mark.parametrize("num_wrappers", [1, 2])
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.quick_cases("rejection-2")
 def test_a_lost_reply_has_the_result_of_a_failure_in_plain_flower(fault, num_wrappers):
     def create(grid):
         return hold(create_private()) if num_wrappers == 1 else Split(grid)
@@ -256,7 +255,6 @@ def test_only_flowers_own_wrapper_sees_no_errors(fault):
         pytest.param(SERVER_SIDE, {"moments": True}, "omit moments=", id="moments"),
     ],
 )
-@pytest.mark.quick_cases("ef21")
 def test_an_unsafe_setting_warns_instead_of_raising(kind, settings, words):
     strategy = Compressed(hold(create_private(kind)), **settings)
     with logged() as lines:
@@ -305,7 +303,6 @@ def describe_requests(requests):
 
 @pytest.mark.parametrize("was_overlooked", [False, True])
 @pytest.mark.parametrize("kind", [SERVER_SIDE, CLIENT_SIDE], ids=["server", "client"])
-@pytest.mark.quick_cases("server-True")
 def test_a_resumed_run_reveals_no_more_than_an_uninterrupted_one(
     kind, was_overlooked, tmp_path
 ):

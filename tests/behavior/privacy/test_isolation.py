@@ -98,7 +98,6 @@ def run_legacy_api(received, **settings):
 
 @pytest.mark.parametrize("front_end", ["strategy", "grid", "legacy"])
 @pytest.mark.parametrize("settings", [{}, {"replays": True}])
-@pytest.mark.ci
 def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
     front_end, settings, monkeypatch
 ):
@@ -119,7 +118,6 @@ def test_groups_that_alternate_stay_apart_unless_replays_are_declared(
 
 
 @pytest.mark.parametrize("replays", [False, True])
-@pytest.mark.ci
 def test_a_link_from_initial_arrays_says_nothing_of_another_head(replays):
     body = normal(200, 100).numpy()
     mod = CompressionMod(initial_arrays={"body": body})
@@ -141,7 +139,6 @@ def test_a_link_from_initial_arrays_says_nothing_of_another_head(replays):
     assert len(one.pack()) < body.nbytes / 8
 
 
-@pytest.mark.ci
 def test_a_resume_without_replays_does_not_repeat_an_unconfirmed_replay(tmp_path):
     network = Network(SPEC, 3)
     network.send(train_model(0), 0, "abc")
@@ -157,7 +154,6 @@ def test_a_resume_without_replays_does_not_repeat_an_unconfirmed_replay(tmp_path
     assert network.messages["a"].links[0].before != 0
 
 
-@pytest.mark.ci
 def test_a_resume_with_replays_does_not_replay_earlier_models(tmp_path):
     network = Network(SPEC, 3, replays=False)
     network.send(train_model(0), 0, "abc")
@@ -172,7 +168,6 @@ def test_a_resume_with_replays_does_not_replay_earlier_models(tmp_path):
     ("settings", "expected"),
     [({}, False), ({"replays": "on"}, True), ({"replays": "false"}, False)],
 )
-@pytest.mark.ci
 def test_replays_need_a_declaration(settings, expected):
     strategy = Compressed(FedAvg(), **settings)
     train(strategy)
@@ -195,7 +190,6 @@ def test_another_value_is_refused(value, words):
     ("fraction", "replays", "count"),
     [(0.8, False, 1), (0.8, True, 0), (1, False, 0)],
 )
-@pytest.mark.ci
 def test_the_log_names_the_setting_if_encodings_are_many(
     fraction, replays, count, caplog
 ):

@@ -17,8 +17,6 @@ from tests.support.legacy_entry_points import run_server_app
 from tests.support.legacy_programs import modded_app
 from tests.support.owners import describe
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.mark.parametrize("case", ["named", "unnamed", "folder", "large", "other site"])
 def test_a_legacy_client_proves_its_reference_on_a_new_connection(tmp_path, case):

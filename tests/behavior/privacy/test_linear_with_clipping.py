@@ -47,7 +47,6 @@ def run(strategy, mod=fixedclipping_mod, num_failing=0):
 @pytest.mark.parametrize("num_failing", [0, 2])
 @pytest.mark.parametrize("way", ["direct", "held"])
 @pytest.mark.parametrize("kind", ["fixed", "adaptive"])
-@pytest.mark.quick_cases("fixed-direct-2", "fixed-held-0")
 def test_the_model_equals_the_one_without_the_argument(kind, way, num_failing):
     mod = fixedclipping_mod if kind == "fixed" else adaptiveclipping_mod
 

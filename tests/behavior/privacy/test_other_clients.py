@@ -122,14 +122,11 @@ def list_usual_messages(*, wraps_grid):
 
 @pytest.mark.parametrize("wraps_grid", [False, True])
 @pytest.mark.parametrize("name", REPLIES)
-@pytest.mark.quick_cases("larger-False", "recomputed-True", "reshaped-False")
-@pytest.mark.ci_sample(6)
 def test_no_message_depends_on_the_replies_of_others(name, wraps_grid):
     found = list_messages(Scripted(), REPLIES[name], wraps_grid=wraps_grid)
     assert found == list_usual_messages(wraps_grid=wraps_grid)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "others", [{"forgets": True}, {"examples": 0}, {"examples": 1000}], ids=str
 )

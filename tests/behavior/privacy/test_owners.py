@@ -57,7 +57,6 @@ def train(grid, node, round_):
 @pytest.mark.parametrize(
     ("cloned_after", "expected"), [(None, "first"), (1, "first"), (2, "delta")]
 )
-@pytest.mark.quick_cases("1-first-False", "2-delta-False")
 def test_a_new_node_needs_the_last_reference(tmp_path, cloned_after, expected, resumes):
     nodes = Namesakes(tmp_path)
     grid = CompressedGrid(nodes, checkpoint=tmp_path / "run.ckpt")
@@ -79,7 +78,6 @@ def test_a_new_node_needs_the_last_reference(tmp_path, cloned_after, expected, r
     assert nodes.received[OLD] == ["first", "delta", "first"]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("replays", "expected"), [(False, "first"), (True, "delta")])
 @pytest.mark.parametrize("proof", [None, "text", b"short", bytes(32)])
 def test_only_replays_make_a_proof_unnecessary(tmp_path, proof, replays, expected):
@@ -99,7 +97,6 @@ def test_only_replays_make_a_proof_unnecessary(tmp_path, proof, replays, expecte
     assert nodes.received[NEW] == [expected]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("is_clone", "expected"), [(False, "first"), (True, "delta")])
 def test_replays_after_a_resume_do_not_waive_the_proof(tmp_path, is_clone, expected):
     nodes, path = Namesakes(tmp_path), tmp_path / "run.ckpt"
@@ -114,7 +111,6 @@ def test_replays_after_a_resume_do_not_waive_the_proof(tmp_path, is_clone, expec
     assert nodes.received[NEW] == [expected]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("num_nodes", [3, 20])
 def test_a_resumed_simulation_keeps_its_references(tmp_path, monkeypatch, num_nodes):
     """Of the larger simulation, only 16 nodes register."""
@@ -134,7 +130,6 @@ def test_a_resumed_simulation_keeps_its_references(tmp_path, monkeypatch, num_no
     assert not any("could not prove" in line for line in lines)
 
 
-@pytest.mark.ci
 def test_a_proof_is_valid_for_one_node(tmp_path):
     proofs = []
 
@@ -159,7 +154,6 @@ def test_a_proof_is_valid_for_one_node(tmp_path):
     assert nodes.received[THIRD] == ["first"]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("refuses", [False, True])
 def test_a_late_reply_of_the_former_owner_changes_nothing(tmp_path, refuses):
     nodes = Namesakes(tmp_path)
@@ -179,7 +173,6 @@ def test_a_late_reply_of_the_former_owner_changes_nothing(tmp_path, refuses):
     assert nodes.received == {OLD: ["first", "delta"], NEW: ["first", "delta"]}
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("downlink", ["auto", None])
 def test_a_new_node_learns_nothing_of_the_known_masks(tmp_path, downlink):
     mask = np.random.default_rng(0).random(WEIGHTS.shape) < 0.5
@@ -194,7 +187,6 @@ def test_a_new_node_learns_nothing_of_the_known_masks(tmp_path, downlink):
     assert not requests[-1].known_masks
 
 
-@pytest.mark.ci
 def test_the_log_names_the_key_of_a_late_twin_at_once(tmp_path):
     nodes = Namesakes(tmp_path)
     grid = CompressedGrid(nodes)
@@ -206,7 +198,6 @@ def test_the_log_names_the_key_of_a_late_twin_at_once(tmp_path):
     assert f"node {NEW} reports the client key partition-0" in line
 
 
-@pytest.mark.ci
 def test_twins_do_not_end_a_resumed_run(tmp_path, monkeypatch):
     monkeypatch.setattr(registration, "needs_liveness_polling", lambda grid: True)
     nodes = Namesakes(tmp_path)
@@ -223,7 +214,6 @@ def test_twins_do_not_end_a_resumed_run(tmp_path, monkeypatch):
     assert resumed.ledger.round(2)["num_replies"] == 2
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_deployed", [False, True])
 def test_registration_is_off_or_the_log_says_why(tmp_path, monkeypatch, is_deployed):
     monkeypatch.setattr(registration, "is_deployed", lambda: is_deployed)

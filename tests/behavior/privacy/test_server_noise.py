@@ -43,7 +43,6 @@ def count_warnings(run):
 
 
 @pytest.mark.parametrize("base", [FedAvg, FedAdam, FedMedian, Overriding])
-@pytest.mark.quick_cases("FedAvg", "Overriding")
 def test_the_bound_ends_once_a_model_follows_from_the_replies(base):
     run = Federation(base=base).run(3)
     assert run.list_rounds(is_bounded) == [1]
@@ -54,21 +53,18 @@ def test_the_bound_ends_once_a_model_follows_from_the_replies(base):
 @pytest.mark.parametrize(
     ("noisy", "bounded", "num_warnings"), [({2}, [1, 2, 3, 4], 0), ({3}, [1, 3, 4], 1)]
 )
-@pytest.mark.quick_cases("noisy1-bounded1-1-False")
 def test_noise_keeps_the_bound_for_good(noisy, bounded, num_warnings, over_grid):
     run = Federation(edit=add_noise(noisy)).run(4, over_grid=over_grid)
     assert run.list_rounds(is_bounded) == bounded
     assert count_warnings(run) == num_warnings
 
 
-@pytest.mark.ci
 def test_a_model_that_ignores_the_replies_proves_nothing():
     run = Federation(edit=lambda model, r, _: run.models[1] if r == 3 else model)
     assert run.run(4).list_rounds(is_bounded) == [1, 3]
     assert not run.warnings
 
 
-@pytest.mark.ci
 def test_a_round_without_replies_proves_nothing():
     def fail_in_round_2(model, client, round_):
         if round_ == 2:
@@ -78,7 +74,6 @@ def test_a_round_without_replies_proves_nothing():
     assert Federation(train=fail_in_round_2).run(4).list_rounds(is_bounded) == [1, 3]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("stop", [2, 3])  # a run of one round is lossless
 @pytest.mark.parametrize(("noisy", "bounded"), [((), [1]), ({2}, [1, 2, 3, 4])])
 def test_a_resume_changes_no_verdict(noisy, bounded, stop, tmp_path):
@@ -87,7 +82,6 @@ def test_a_resume_changes_no_verdict(noisy, bounded, stop, tmp_path):
     assert run.run(4, resume=path).list_rounds(is_bounded) == bounded
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("size", [0.0, 1e-3])
 def test_the_legacy_api_follows_the_same_rule(size, monkeypatch):
     def aggregate(model, replies, round_):
@@ -106,7 +100,6 @@ def test_the_legacy_api_follows_the_same_rule(size, monkeypatch):
     assert verdicts == [Verdict.UNKNOWN, later, later]
 
 
-@pytest.mark.ci
 def test_fedbuff_adds_no_noise():
     steps = iter(range(1000))
     grid = LoopbackGrid(app_of(lambda x, client: take_step(x, client, next(steps))), 4)
@@ -128,7 +121,6 @@ def test_fedbuff_adds_no_noise():
         ({"clipped": False}, [], 0),
     ],
 )
-@pytest.mark.quick_cases("settings0-bounded0-1", "settings1-bounded1-0")
 def test_clipped_overrides_the_rule(settings, bounded, num_warnings):
     run = Federation(edit=add_noise({2})).run(2, **settings)
     assert run.list_rounds(is_bounded) == bounded
@@ -198,7 +190,6 @@ def test_a_checkpoint_holds_nothing_of_the_replies_behind_noise():
 
 @pytest.mark.parametrize("saves_result", [False, True])
 @pytest.mark.parametrize("name", ["FedAvgM", "Nesterov"])
-@pytest.mark.quick_cases("FedAvgM-False")
 def test_a_resumed_momentum_is_no_noise(name, saves_result, tmp_path):
     path, run = tmp_path / "run.ckpt", Federation()
     for resume in None, path:

@@ -79,8 +79,6 @@ def compute_limits(after: np.ndarray, before: np.ndarray) -> np.ndarray:
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("preset", PRESETS)
-@pytest.mark.quick_cases("default-message-0", "compact-legacy-1", "precise-message-2")
-@pytest.mark.ci_sample(4)
 def test_no_reply_is_longer_than_the_clients_update(preset, api, seed):
     limits, excesses = {}, dict.fromkeys(KINDS, 0.0)
 

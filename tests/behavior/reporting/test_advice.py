@@ -46,7 +46,6 @@ def test_a_released_grid_logs_one_summary(log):
     assert log("overall compression") == [f"Compressed: {summary}"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fraction", [0.0, 1.0])
 def test_a_legacy_run_logs_one_summary(log, fraction):
     strategy = Compressed(legacy.fedavg(fraction_evaluate=fraction), seed=0)
@@ -54,7 +53,6 @@ def test_a_legacy_run_logs_one_summary(log, fraction):
     assert log("overall compression") == [f"Compressed: {strategy.ledger.summary()}"]
 
 
-@pytest.mark.slow
 def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     for settings in {}, {"initial_arrays": START}:
         strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
@@ -67,7 +65,6 @@ def test_the_advice_on_initial_arrays_predicts_the_ratio(log):
     assert not log("ratio is only")
 
 
-@pytest.mark.slow
 def test_only_the_first_message_of_each_client_counts_as_the_initial_model():
     strategy = Compressed(FedAvg(fraction_train=0.4, fraction_evaluate=0.0), seed=0)
     train(strategy, grid=create_grid(5), arrays=START, num_rounds=4)
@@ -97,7 +94,6 @@ def test_legacy_metrics_configs_and_properties_count_as_at_the_transport(log):
     assert len(log("downlink. The largest is 'teacher'")) == 1
 
 
-@pytest.mark.ci
 def test_the_summary_counts_metrics_and_queries(log):
     def add_gradients(reply):
         reply.content["metrics"]["gradients"] = [0.5] * 30_000  # as large as the model
@@ -157,7 +153,6 @@ class Unprompted(legacy.Quadratic):
         (legacy.wrapped, {"initial_parameters": None}, Cause.MODEL_FROM_CLIENT),
     ],
 )
-@pytest.mark.quick_cases("not registered")
 def test_an_uncompressed_legacy_result_has_one_cause(connect, options, cause):
     strategy = Compressed(legacy.fedavg(**options), downlink=None, seed=0)
     legacy.train(strategy, connect(Unprompted), 2)

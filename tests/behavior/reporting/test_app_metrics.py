@@ -29,7 +29,6 @@ def report(metrics, rounds=range(1, 10)):
 
 
 @pytest.mark.parametrize("make", [FedAvg, lambda **given: FedBuff(2, 2, **given)])
-@pytest.mark.quick_cases("<lambda>")
 def test_the_result_and_the_log_show_the_apps_values(make, caplog):
     caplog.set_level(logging.INFO, "flwr")
     own = {"nmse": 0.25, "dropped": 0.0, "bytes_up": 7.0, "staleness": 5.0}
@@ -55,7 +54,6 @@ def test_the_ledger_fills_no_gap_in_a_metric_of_the_app(tmp_path):
 
 
 @pytest.mark.parametrize("make", [FedAvg, lambda **given: FedBuff(2, 2, **given)])
-@pytest.mark.quick_cases("<lambda>")
 def test_metrics_in_a_dict_keep_their_types_across_a_resume(make, tmp_path):
     own = {
         "loss": np.float32(0.5),

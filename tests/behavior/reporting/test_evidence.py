@@ -77,7 +77,6 @@ def test_the_floor_is_named_where_it_sets_the_size(read_log):
         pytest.param([(30, 30)], {"mods": [changing(add_metric, 0, 1)]}, id="metrics"),
     ],
 )
-@pytest.mark.quick_cases("pickles", "exact in a tiny model")
 def test_the_floor_is_not_blamed_for_other_bytes(shapes, options, read_log):
     text = read_log(draw_model(*shapes), downlink=None, **options)
     assert "uplink's compression ratio is only" in text

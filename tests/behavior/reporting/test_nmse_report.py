@@ -58,7 +58,6 @@ def expect_nmse(x, decoded):
         f"a: {TOPK}; *: auto",
     ],
 )
-@pytest.mark.quick_cases("a: topk(fraction=0.1); *: auto")
 def test_the_input_includes_the_residual(uplink):
     errors, changes, _ = run(uplink)
     residual = 0.0
@@ -89,7 +88,6 @@ def test_the_error_of_an_unbiased_compressor_exceeds_one():
 
 
 @pytest.mark.parametrize("feedback", ["ef", "plain"])
-@pytest.mark.quick_cases("ef")
 def test_rows_that_a_mask_keeps_have_no_error(feedback):
     update = {name: x.copy() for name, x in UPDATE.items()}
     update["b"][10:] = 0.0
@@ -109,7 +107,6 @@ def test_lossless_and_zero_updates_have_no_report():
         DifferentialPrivacyServerSideFixedClipping,
     ],
 )
-@pytest.mark.quick_cases("DifferentialPrivacyClientSideFixedClipping")
 def test_a_dp_wrapper_gets_no_report(wrapper):
     errors, _, requests = run(
         f"*: {TOPK}", wrap=lambda inner: wrapper(inner, 0.001, 5.0, 1), feedback="plain"
@@ -132,7 +129,6 @@ def test_clipped_updates_report_no_error():
         "steps(topk(k=5), at=2, then=waterfill(bytes=6000))",
     ],
 )
-@pytest.mark.quick_cases("b: topk(k=5); *: waterfill(nmse=0.1)")
 def test_the_report_neither_steers_nor_warns(uplink, monkeypatch):
     with logged() as warnings:
         errors, changes, _ = run(uplink)
@@ -145,7 +141,6 @@ def test_the_report_neither_steers_nor_warns(uplink, monkeypatch):
 @pytest.mark.parametrize(
     "uplink", [TOPK, "waterfill(nmse=0.1)", "a: f16(); *: auto", "auto"]
 )
-@pytest.mark.quick_cases("a: f16(); *: auto")
 def test_the_summary_has_the_mean_of_a_written_uplink(uplink, caplog):
     with caplog.at_level(logging.INFO, "flwr"):
         errors, _, _ = run(uplink)

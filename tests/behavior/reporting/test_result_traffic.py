@@ -30,7 +30,6 @@ def assert_equals_ledger(strategy, num_rounds, result):
 
 @pytest.mark.parametrize("uplink", ["auto", None])
 @pytest.mark.parametrize("inner", [FedAvg, Overriding, lambda: FedBuff(2, 2)])
-@pytest.mark.quick_cases("FedAvg-auto", "<lambda>-auto")
 def test_the_result_equals_the_ledger(inner, uplink):
     strategy = Compressed(inner(), uplink=uplink, seed=0)
     app = app_of(lambda arrays, partition: {"w": arrays["w"] + partition})
@@ -38,7 +37,6 @@ def test_the_result_equals_the_ledger(inner, uplink):
 
 
 @pytest.mark.parametrize("num_rounds", [2, 4])
-@pytest.mark.quick_cases("2")
 def test_a_resumed_run_counts_the_evaluation_that_it_repeats(num_rounds, tmp_path):
     grid, path = LoopbackGrid(quadratic_app(), 2), tmp_path / "run.ckpt"
     strategy = Compressed(FedAvg(), seed=0, checkpoint=path)
@@ -70,7 +68,6 @@ def test_a_strategy_with_its_own_start_has_its_byte_counts_only_in_the_ledger():
     assert strategy.ledger.round(2)["bytes_down_evaluate"] > 0
 
 
-@pytest.mark.ci
 def test_the_metrics_that_an_earlier_release_has_stored_stay(tmp_path, monkeypatch):
     grid, path = LoopbackGrid(quadratic_app(), 2), tmp_path / "run.ckpt"
     strategy = Compressed(FedAvg(), seed=0, checkpoint=path)

@@ -39,7 +39,6 @@ class HalvingFedBuff(Halving, FedBuff):
 
 @pytest.mark.parametrize("make", [HalvingFedAvg, HalvingFedBuff])
 @pytest.mark.parametrize("uplink", ["auto", None])
-@pytest.mark.quick_cases("auto-HalvingFedAvg")
 def test_both_configs_continue_after_a_stop_and_after_a_crash(make, uplink, tmp_path):
     path = tmp_path / "run.ckpt"
 

@@ -50,7 +50,6 @@ def interrupted(
     return second.start(grid, initial(), 12, resume=path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MAKERS)
 def test_a_resumed_run_equals_an_uninterrupted_one(name: str, tmp_path: Path) -> None:
     path = tmp_path / "c"
@@ -66,7 +65,6 @@ def test_a_resumed_run_equals_an_uninterrupted_one(name: str, tmp_path: Path) ->
     assert second.ledger.entries[-1] == uninterrupted.ledger.entries[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MAKERS)
 def test_an_older_checkpoint_rolls_the_nodes_back(name: str, tmp_path: Path) -> None:
     """Nodes that are ahead of the checkpoint restart from their public copies."""
@@ -106,7 +104,6 @@ def test_resuming_a_finished_run_returns_the_same_result(tmp_path: Path) -> None
     assert list(longer.train_metrics_clientapp) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.slow
 def test_nodes_that_restart_with_the_server_keep_their_models(tmp_path: Path) -> None:
     """Flower gives them new IDs and empty contexts, so the state comes from files."""
     path = tmp_path / "c"
@@ -121,7 +118,6 @@ def test_nodes_that_restart_with_the_server_keep_their_models(tmp_path: Path) ->
     assert np.array_equal(models(strategy), models(uninterrupted))
 
 
-@pytest.mark.slow
 def test_a_resumed_simulation_restarts_from_the_public_copies(tmp_path: Path) -> None:
     """A new simulation has empty contexts, so the nodes have lost their models."""
     path, app = tmp_path / "c", App()
@@ -143,7 +139,6 @@ def test_a_run_resumes_while_a_node_is_offline(tmp_path: Path) -> None:
     assert result.train_metrics_clientapp[6]["num_mixed"] == 2
 
 
-@pytest.mark.slow
 def test_an_interrupted_round_is_repeated(tmp_path: Path) -> None:
     path, app = tmp_path / "c", App()
 

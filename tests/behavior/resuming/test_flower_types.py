@@ -75,7 +75,6 @@ def test_what_an_earlier_release_left_out_is_named() -> None:
 
 
 @pytest.mark.parametrize("name", ["DiLoCo", *LINEAR, *OTHERS])
-@pytest.mark.quick_cases("DiLoCo", "Krum", "adaptive clipping")
 def test_built_in_strategy_loses_nothing(name: str) -> None:
     make = (LINEAR | OTHERS | {"DiLoCo": DiLoCo})[name]
     used = make()
@@ -102,7 +101,6 @@ def test_records_survive_a_resume(tmp_path: Path) -> None:
     assert resumed.rounds["1"] == first.rounds["1"]
 
 
-@pytest.mark.slow
 def test_parameters_survive_a_legacy_resume(tmp_path: Path) -> None:
     class Remembering(legacy_strategies.FedAvg):
         def __init__(self) -> None:

@@ -20,7 +20,6 @@ def create_momentum():
 
 
 @pytest.mark.parametrize("way", list(WAYS)[1:])
-@pytest.mark.quick_cases("nested")
 def test_a_resume_keeps_the_momentum_of_a_held_strategy(way, tmp_path):
     path, grid = tmp_path / "run", LoopbackGrid(quadratic_app(), 2)
     expected = train(create_momentum(), quadratic_app([]), num_nodes=2, num_rounds=3)
@@ -33,7 +32,6 @@ def test_a_resume_keeps_the_momentum_of_a_held_strategy(way, tmp_path):
     assert found.arrays["w"].numpy() == pytest.approx(expected.arrays["w"].numpy())
 
 
-@pytest.mark.ci
 def test_a_legacy_resume_keeps_the_momentum_of_a_held_strategy(tmp_path):
     def create():
         return legacy.FedAvgM(server_momentum=0.9, **legacy_runs.options())

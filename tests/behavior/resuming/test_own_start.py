@@ -198,7 +198,6 @@ def test_a_stopped_run_ends_like_plain_flower(
 
 
 @pytest.mark.parametrize("name", ["one record", "two records"])
-@pytest.mark.quick_cases("one record")
 def test_a_run_can_be_resumed_in_and_after_every_round(name, tmp_path):
     path, grid = tmp_path / "run.ckpt", build_grid()
     for round_ in range(1, NUM_ROUNDS + 1):
@@ -262,7 +261,6 @@ class Personalizing(Distilling):
 
 
 @pytest.mark.parametrize(("first", "used"), [(1, "the initial"), (2, "an older")])
-@pytest.mark.quick_cases("1-the initial")
 def test_a_resume_warns_if_the_messages_shared_no_model(first, used, tmp_path):
     path, grid = tmp_path / "run.ckpt", build_grid()
     strategy = stop_at(Personalizing(evaluation="none"), "train", NUM_ROUNDS)

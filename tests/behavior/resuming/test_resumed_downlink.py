@@ -38,7 +38,6 @@ INNERS = {"fedavg": lambda: inner(0.5), "fedadam": adam}
 
 
 @pytest.mark.parametrize("name", INNERS)
-@pytest.mark.quick_cases("fedavg")
 def test_resumed_run_equals_an_uninterrupted_run(name: str, tmp_path: Path) -> None:
     def make(path: Path | None) -> Compressed:
         return compress(
@@ -72,7 +71,6 @@ def matrix_arrays() -> ArrayRecord:
     return ArrayRecord({"w": Array(np.zeros((40, 30), np.float32))})
 
 
-@pytest.mark.ci
 def test_clients_resynchronize_after_resuming_from_an_older_checkpoint(
     tmp_path: Path,
 ) -> None:

@@ -74,7 +74,6 @@ def interrupted(make: Any, path: Path, *, at: int, num_rounds: int) -> Result:
     ("name", "feedback"),
     list(zip(INNERS, cycle(["ef21", "ef", "plain"]), strict=False)),
 )
-@pytest.mark.quick_cases("fedavg-ef21")
 def test_a_resumed_run_equals_an_uninterrupted_one(
     name: str, feedback: str, tmp_path: Path
 ) -> None:
@@ -128,7 +127,6 @@ SCHEDULE = "*: topk(fraction=cosine(1.0, 0.1, rounds=6))"
 DOWN = "*: ecsq(nmse=exponential(0.01, 0.3, rounds=6))"
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("downlink", [None, DOWN])
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 def test_schedules_resume_at_the_saved_round(
@@ -152,7 +150,6 @@ def test_schedules_resume_at_the_saved_round(
     assert len(set(sizes[0])) >= 5  # they follow the schedule
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 def test_an_eviction_is_checkpointed_immediately(memory: str, tmp_path: Path) -> None:
     """The client stays evicted if the server dies right after the eviction."""
@@ -179,7 +176,6 @@ def test_an_eviction_is_checkpointed_immediately(memory: str, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
-@pytest.mark.quick_cases("per-node")
 def test_a_run_resumes_without_a_clients_state(memory: str, tmp_path: Path) -> None:
     path = tmp_path / "c"
 

@@ -59,7 +59,6 @@ def test_the_earlier_run_ends_and_touches_no_file(tmp_path):
     assert read_checkpoint("", path, "book")["progress"]["round"] == 4
 
 
-@pytest.mark.ci
 def test_a_loop_that_waits_for_replies_ends_too(tmp_path):
     settings = {"feedback": "ef21", "checkpoint": tmp_path / "run.ckpt"}
     nodes = Fleet(2)

@@ -20,14 +20,12 @@ from flwr.server.workflow.default_workflows import default_fit_workflow
 from fl_lowrank.clients import CompressionMod, ContextHome, FileHome
 from fl_lowrank.clients.storage.default import load_from_context
 from fl_lowrank.codecs.numbers import write_varint
-from fl_lowrank.compare import compare_app
 from fl_lowrank.errors import SettingError, WireError
 from fl_lowrank.legacy import masked
 from fl_lowrank.legacy.windows import Plan, Ranges, Window
 from fl_lowrank.strategies import Compressed
 from fl_lowrank.tools.testing import Fault, Faults
 from fl_lowrank.wire.framing import seal
-from tests.support.examples import FOLDER
 from tests.support.legacy_secure import (
     BOTH_MODS,
     EXACT,
@@ -158,7 +156,6 @@ def test_returned_deltas_arrive_as_with_plain_flower():
 
 
 @pytest.mark.parametrize("accumulates", [False, True])
-@pytest.mark.ci
 def test_counts_arrive_as_with_plain_flower(accumulates):
     usual = np.random.default_rng(0).poisson(1.5, (50, 100))
 
@@ -187,7 +184,6 @@ def test_each_client_rounds_its_model_with_a_dither_of_its_own():
 
 
 @pytest.mark.parametrize(("preset", "target"), [("compact", 0.1), ("precise", 0.001)])
-@pytest.mark.quick_cases("compact-0.1")
 def test_a_preset_sets_the_target(preset, target):
     assert (
         target / 4.4 < federate(num_rounds=2, preset=preset).measure_error(2) < target
@@ -212,7 +208,6 @@ def test_control_variates_tighten_the_target():
         ({"uplink": "f16()", "downlink": None, "feedback": "plain"}, "full"),
     ],
 )
-@pytest.mark.quick_cases("identity")
 def test_lossless_settings_give_the_plain_sum(settings, way):
     ours = federate(num_rounds=2, **settings)
     assert ours.list_ways(2) == [way, way]
@@ -232,7 +227,6 @@ def test_flowers_dp_wrapper_gets_plans_that_ignore_the_sum(caplog):
     assert "topk" not in caplog.text
 
 
-@pytest.mark.ci
 def test_the_first_round_after_a_resume_is_packed_and_exact(tmp_path):
     path = tmp_path / "checkpoint"
     saved = federate(num_rounds=2, checkpoint=path).inner.models[2][0]
@@ -246,7 +240,6 @@ def test_the_first_round_after_a_resume_is_packed_and_exact(tmp_path):
 
 
 @pytest.mark.parametrize(("before", "after"), [(0.02, 2.0), (3.0, 0.03)])
-@pytest.mark.quick_cases("0.02-2.0")
 def test_a_step_that_changes_a_hundredfold_is_fetched_in_full(before, after, caplog):
     calls = []
 
@@ -268,7 +261,6 @@ def test_a_step_that_changes_a_hundredfold_is_fetched_in_full(before, after, cap
 
 @posix_only("fork")
 @pytest.mark.parametrize("home", ["files", "context"])
-@pytest.mark.ci
 def test_omitted_bits_survive_the_process(home, tmp_path):
     memory = FileHome(tmp_path) if home == "files" else ContextHome()
     mods, options = (
@@ -306,7 +298,6 @@ def on_second_request(mod):
 
 
 @pytest.mark.parametrize("mod", [lose_state, fail, truncate_answer])
-@pytest.mark.quick_cases("lose_state")
 def test_an_overflow_without_all_bits_keeps_the_old_model(mod, caplog):
     ours = federate(jump_in(2), 4, mods=on_second_request(mod))
     assert list(ours.inner.means) == [1, 3, 4]
@@ -333,7 +324,6 @@ def test_a_coarse_sum_warns_and_is_used_only_above_its_noise(scale, is_used, cap
 
 
 @pytest.mark.parametrize(("timeout", "expected"), [(50.0, 50.0), (None, 20.0)])
-@pytest.mark.quick_cases("50.0-50.0")
 def test_the_second_request_has_the_workflows_timeout(timeout, expected):
     limits = []
 
@@ -348,7 +338,6 @@ def test_the_second_request_has_the_workflows_timeout(timeout, expected):
 
 
 @pytest.mark.parametrize("position", [500, 0, 5, -1])
-@pytest.mark.quick_cases("500")
 def test_a_damaged_reply_is_a_dropout(position, caplog):
     def damage(message, context, app):
         reply = app(message, context)
@@ -368,7 +357,6 @@ def test_a_damaged_reply_is_a_dropout(position, caplog):
 
 
 @pytest.mark.parametrize("stage", ["setup", "collect_masked_vectors", "unmask"])
-@pytest.mark.ci
 def test_a_dropout_leaves_the_mean_of_the_others(stage):
     def drop(message, context, app):
         record = message.content.config_records.get(masked.STAGE_RECORD, {})
@@ -386,7 +374,6 @@ def test_a_dropout_leaves_the_mean_of_the_others(stage):
 
 
 @pytest.mark.parametrize("halted", [1, 3])
-@pytest.mark.quick_cases("1")
 def test_a_halted_round_keeps_the_model(halted):
     def work(arrays, client, round_):
         if round_ == halted and client > 0:
@@ -400,7 +387,6 @@ def test_a_halted_round_keeps_the_model(halted):
 
 
 @pytest.mark.parametrize("kind", ["request", "reply"])
-@pytest.mark.quick_cases("request")
 def test_a_masked_message_that_arrives_twice_counts_once(kind):
     class Repeating(Faults):
         is_due = False
@@ -456,7 +442,6 @@ def clip_on_server(strategy):
 
 @pytest.mark.parametrize("outer", [clip_on_server, Scaling])
 @pytest.mark.parametrize("uplink", ["identity()", "auto"])
-@pytest.mark.quick_cases("identity()-clip_on_server")
 def test_a_sum_that_an_outer_wrapper_has_changed_is_discarded(outer, uplink, caplog):
     ours = federate(
         num_rounds=4, wrap=lambda s: outer(Compressed(s, uplink, downlink=True, seed=0))
@@ -513,7 +498,6 @@ def test_packed_arrays_work_inside_an_outer_wrapper(caplog):
         ({"modulus_range": 2**60}, "packed"),
     ],
 )
-@pytest.mark.ci
 def test_other_ranges_survive_an_overflow(ranges, way):
     ours = federate(jump_in(2), workflow=SecAggPlusWorkflow(3, 2, **ranges))
     assert ours.list_ways(2)[0] == ours.list_ways(3)[0] == way
@@ -558,7 +542,6 @@ def mask_training_first(message, context, app):
         ([mask_training_first, CompressionMod()], "found no masked arrays"),
     ],
 )
-@pytest.mark.quick_cases("not wrapped")
 def test_a_client_takes_part_uncompressed(mods, words, caplog):
     ours = federate(jump_in(2), mods=on_client(1, mods))
     assert ours.count_fetched(2) > 0
@@ -590,7 +573,6 @@ def test_a_client_without_its_reference_trains_once_in_the_same_round(caplog):
     assert ours.measure_error(3) < 0.011
 
 
-@pytest.mark.ci
 def test_groups_get_the_mean_of_their_own_models():
     class Groups(Recording):
         def configure_fit(self, server_round, parameters, client_manager):
@@ -644,7 +626,6 @@ def test_another_grid_passes_untouched_with_one_warning(other, caplog):
 @pytest.mark.parametrize(
     "wrap_grid", [lambda grid: grid, Bypassing], ids=["own", "other"]
 )
-@pytest.mark.quick_cases("other")
 def test_a_first_round_without_masks_does_not_turn_compression_off(wrap_grid, caplog):
     """Only a secure sum that has passed another Grid does."""
 
@@ -666,7 +647,6 @@ def test_a_first_round_without_masks_does_not_turn_compression_off(wrap_grid, ca
 
 
 @pytest.mark.parametrize("key", ["MASKED_PARAMETERS", "MOD_RANGE", "STAGE"])
-@pytest.mark.quick_cases("MASKED_PARAMETERS")
 def test_a_flower_with_other_messages_passes_untouched(key, monkeypatch, caplog):
     monkeypatch.setattr(Key, key, "renamed")
     ours = federate()
@@ -690,17 +670,6 @@ def test_settings_that_need_the_updates_are_rejected_at_once(settings, words):
     with pytest.raises(SettingError, match=words):
         federate(prepare=grids.append, **settings)
     assert not grids[0].messages
-
-
-@pytest.mark.slow(minutes=1)
-def test_compare_runs_the_example_with_its_noise_control():
-    app, config = FOLDER / "secure-aggregation", {"num-rounds": 3}
-    comparison = compare_app(app, presets=["default"], num_clients=5, run_config=config)
-    (ours,), (control,) = comparison.runs["default"], comparison.control_runs
-    assert not any((ours.error, control.error, ours.warnings, control.warnings))
-    assert "lossless update" in {row["mode"] for row in control.arrays}
-    assert "compressed" not in {row["mode"] for row in control.arrays}
-    assert comparison.effects["default"].ratio > 3
 
 
 # Privacy

@@ -40,7 +40,6 @@ def create_client(context):
     return Client(context.node_config["partition-id"], jump_in(2))
 
 
-@pytest.mark.ci
 def test_a_grid_that_forwards_its_attributes_is_compressed(caplog):
     class Forwarding:
         def __init__(self, grid):
@@ -56,7 +55,6 @@ def test_a_grid_that_forwards_its_attributes_is_compressed(caplog):
 
 
 @pytest.mark.parametrize("is_healthy", [True, False])
-@pytest.mark.quick_cases("True")
 def test_a_short_run_ends_with_a_table_only_if_arrays_lack_windows(is_healthy, caplog):
     model = [x if is_healthy else x + 1.0 for x in create_model()]
     ours = federate(num_rounds=2, model=model)
@@ -77,7 +75,6 @@ def test_a_short_run_ends_with_a_table_only_if_arrays_lack_windows(is_healthy, c
         ({"uplink": "identity()", "downlink": None}, set()),
     ],
 )
-@pytest.mark.quick_cases("no downlink")
 def test_the_first_line_advises_only_what_is_not_set(settings, advised, caplog):
     federate(num_rounds=1, **settings)
     (line,) = (text for text in caplog.messages if "clients send" in text)

@@ -54,7 +54,6 @@ def assert_true_gradients(outcome, round_, clients=range(NUM_CLIENTS)):
         {"uplink": "identity()", "downlink": "topk(fraction=0.1)"},
     ],
 )
-@pytest.mark.quick_cases("default")
 def test_neither_gradients_nor_weights_keep_the_downlinks_error(options, caplog):
     inner = KeepingModel(create_model(), fraction_evaluate=1.0)
     ours = federate(alternate, inner=inner, **options)
@@ -65,7 +64,6 @@ def test_neither_gradients_nor_weights_keep_the_downlinks_error(options, caplog)
     assert not [text for text in list_warnings(caplog) if "secure sum" in text]
 
 
-@pytest.mark.ci
 def test_gradients_are_right_if_clients_hold_deltas_that_are_not_stored(monkeypatch):
     sampled, decoded, apply_delta = {}, [], held.apply_delta
 
@@ -130,7 +128,6 @@ def test_a_nan_costs_only_its_round(caplog):
         pytest.param(lambda arrays: [*arrays, np.ones(3)], id="more"),
     ],
 )
-@pytest.mark.quick_cases("broadcast-both mods")
 def test_a_reply_of_other_shapes_than_most_is_a_dropout(change, mods, caplog):
     def work(arrays, client, round_):
         trained = take_steps()(arrays, client, round_)
@@ -142,7 +139,6 @@ def test_a_reply_of_other_shapes_than_most_is_a_dropout(change, mods, caplog):
     assert "as in most replies" in caplog.text
 
 
-@pytest.mark.ci
 def test_one_reply_without_masked_arrays_does_not_end_compression():
     def remove(message, context, app):
         reply = app(message, context)

@@ -56,7 +56,6 @@ def test_only_variances_and_many_zeros_cost_the_window():
 
 
 @pytest.mark.parametrize("downlink", ["auto", None])
-@pytest.mark.quick_cases("auto")
 def test_integers_stay_exact_after_a_resume(downlink, tmp_path, monkeypatch):
     table = np.random.default_rng(0).integers(-25, 25, (64, 64))
     votes = np.random.default_rng(1).integers(-2, 3, table.shape)
@@ -82,7 +81,6 @@ def test_integers_stay_exact_after_a_resume(downlink, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("downlink", ["auto", "1: f16(); *: auto"])
-@pytest.mark.ci
 def test_compact_has_the_downlink_of_the_default(downlink):
     runs = (
         federate(num_rounds=2, preset=p, downlink=downlink)
@@ -112,7 +110,6 @@ class AddingNoise(Recording):
         return ndarrays_to_parameters(noisy), metrics
 
 
-@pytest.mark.ci
 def test_a_strategy_that_has_once_changed_the_mean_gets_no_window(tmp_path):
     """A second request would tell the clients about the sum before its noise."""
     path = tmp_path / "run"

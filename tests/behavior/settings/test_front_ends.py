@@ -25,8 +25,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 FRONT_ENDS = "strategy", "grid", "legacy"
 
 

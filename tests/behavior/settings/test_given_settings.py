@@ -68,7 +68,6 @@ def test_each_setting_has_its_effect(front_end, way, name):
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("legacy")
 def test_no_effect_shows_without_its_setting(front_end):
     outcome = run_front_end(front_end, MODEL)
     assert not any(has_effect(outcome) for _, has_effect in EFFECTS.values())
@@ -111,7 +110,6 @@ def test_personal_arrays_without_an_uplink_are_refused(front_end):
         (read_back("node_timeout", node_timeout=600.0), False),
     ],
 )
-@pytest.mark.quick_cases("as text")
 def test_a_timeout_that_equals_the_default_is_a_limit(settings, keeps_waiting):
     strategy = pickle.loads(pickle.dumps(Compressed(FedAvg(), **settings)))
     strategy.seed = 0

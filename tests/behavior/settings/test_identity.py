@@ -19,8 +19,6 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.batchnorm import batchnorm_app, batchnorm_arrays, trained
 from tests.support.small_runs import distance, train
 
-pytestmark = pytest.mark.ci
-
 NUM_ROUNDS = 10
 NUM_NODES = 4
 TOLERANCE = 1e-6
@@ -42,7 +40,6 @@ def run_plain(name: str) -> Result:
     return run(STRATEGIES[name]())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_ten_rounds_deviate_by_at_most_a_millionth(name: str, feedback: str) -> None:
@@ -113,7 +110,6 @@ class ExactFedAdam(FedAdam):
         return ArrayRecord(rounded), metrics
 
 
-@pytest.mark.slow
 def test_deviation_at_a_large_server_learning_rate_is_flowers_rounding() -> None:
     exact = run(ExactFedAdam())
     compressed = run(Compressed(FedAdam(), uplink="identity()", seed=0))

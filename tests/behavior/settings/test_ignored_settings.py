@@ -44,7 +44,6 @@ def test_one_warning_names_every_argument_for_the_mod(settings):
     assert "partition-id" in warning
 
 
-@pytest.mark.ci
 def test_an_argument_that_differs_from_the_mods_is_named_alone(settings, tmp_path):
     own = settings | {"memory": str(tmp_path / "own")}
     (warning,) = list_warnings([CompressionMod(**settings)], lambda _: own)
@@ -52,7 +51,6 @@ def test_an_argument_that_differs_from_the_mods_is_named_alone(settings, tmp_pat
 
 
 @pytest.mark.parametrize("case", ["no mod", "same settings", "no settings"])
-@pytest.mark.quick_cases("same settings")
 def test_settings_that_take_effect_give_no_warning(case, settings):
     mods = [] if case == "no mod" else [CompressionMod(**settings)]
     own = {"initial_arrays": False} if case == "no settings" else settings

@@ -59,7 +59,6 @@ def sgd(model: torch.nn.Module) -> torch.optim.Optimizer:
         (federation.adamw, {"moments": replace(LOSSLESS, first_period=2)}),
     ],
 )
-@pytest.mark.quick_cases("adamw")
 def test_one_client_matches_uninterrupted_local_training(
     optimizer_of: federation.Optimizer, options: dict[str, object]
 ) -> None:
@@ -157,7 +156,6 @@ def test_the_mean_includes_outliers_and_rarely_trained_weights() -> None:
 @pytest.mark.parametrize(
     "periods", [pytest.param((1, 1), id="every round"), (1, 2), (2, 1)]
 )
-@pytest.mark.quick_cases("every round")
 def test_clients_may_order_their_parameters_differently(
     periods: tuple[int, int],
 ) -> None:
@@ -175,7 +173,6 @@ def test_clients_may_order_their_parameters_differently(
 
 
 @pytest.mark.parametrize("name", ["w", "_orig_mod.w", "module.w", "w.default"])
-@pytest.mark.quick_cases("_orig_mod.w")
 def test_moments_of_personal_layers_stay_local_in_wrapped_models(name: str) -> None:
     both = [moments(n, torch.ones(3), torch.ones(3), 3.0) for n in (name, "b")]
     app = moments_app(lambda *_: both[0] | both[1])
@@ -184,7 +181,6 @@ def test_moments_of_personal_layers_stay_local_in_wrapped_models(name: str) -> N
 
 
 @pytest.mark.parametrize("wrapper", ["_orig_mod", "module"])
-@pytest.mark.quick_cases("_orig_mod")
 def test_personal_patterns_may_include_the_wrappers_prefix(
     wrapper: str,
 ) -> None:
@@ -197,7 +193,6 @@ def test_personal_patterns_may_include_the_wrappers_prefix(
 
 
 @pytest.mark.parametrize("pattern", ["f*", "s*"])
-@pytest.mark.quick_cases("f*")
 def test_personal_patterns_do_not_match_the_prefixes_of_moments(pattern: str) -> None:
     """These patterns must not make "first/w", "second/w" or "steps/w" personal."""
     both = [moments(n, torch.ones(3), torch.ones(3), 3.0) for n in (pattern[0], "w")]
@@ -219,7 +214,6 @@ def test_second_moments_of_vectors_get_no_low_rank_approximation() -> None:
 
 
 @pytest.mark.parametrize("in_a_loop", [False, True])
-@pytest.mark.quick_cases("False")
 def test_the_last_mean_is_sent_again_after_a_round_without_one(in_a_loop: bool) -> None:
     same = moments("w", torch.ones(3), torch.ones(3), 3.0)
     received: Received = {}
@@ -235,7 +229,6 @@ def test_the_last_mean_is_sent_again_after_a_round_without_one(in_a_loop: bool) 
     assert [received[0, round_] is None for round_ in (1, 2, 3)] == [True, False, False]
 
 
-@pytest.mark.slow
 def test_moments_converge_despite_faults_and_a_restart(tmp_path: Path) -> None:
     first = stream(1).normal(50, 60)
     second = (stream(2).normal(50, 1) * stream(3).normal(1, 60)).square() + 1e-3
@@ -295,7 +288,6 @@ def test_old_checkpoints_keep_error_feedback_for_moments() -> None:
     assert means.feedback_state.feedback == EF()
 
 
-@pytest.mark.slow
 def test_moments_are_exchanged_only_at_their_periods() -> None:
     strategy = make_strategy(moments=Moments(first_period=2, second_period=4))
     federation.run(strategy, num_rounds=5)
@@ -305,7 +297,6 @@ def test_moments_are_exchanged_only_at_their_periods() -> None:
     assert none < first < both
 
 
-@pytest.mark.slow
 def test_the_ledger_counts_the_uncompressed_size_of_moments() -> None:
     strategy = make_strategy(moments=True)
     federation.run(strategy, num_rounds=2)
@@ -318,7 +309,6 @@ def test_the_ledger_counts_the_uncompressed_size_of_moments() -> None:
     assert first["bytes_down_dense_moments"] == 0
 
 
-@pytest.mark.slow
 def test_moments_work_combined_with_other_features() -> None:
     """Sampling, unequal step counts, a compressed downlink and personal layers."""
     app = federation.app(num_steps=lambda partition: 3 + 3 * partition)
@@ -337,7 +327,6 @@ def test_moments_work_combined_with_other_features() -> None:
     assert "second/2.bias" not in strategy.mean_moments
 
 
-@pytest.mark.slow
 def test_updates_are_kept_when_moments_are_unusable() -> None:
     """The moments are corrupted, or far too large."""
 

@@ -15,8 +15,6 @@ from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.batchnorm import batchnorm_app, batchnorm_arrays
 from tests.support.small_runs import OwnLoop, distance, quadratic_app, train
 
-pytestmark = pytest.mark.ci
-
 NUM_ROUNDS = 4
 STRATEGIES = {"FedAvg": FedAvg, "FedAdam": FedAdam, "Krum": Krum}
 
@@ -64,7 +62,6 @@ def test_uplink_none_equals_the_plain_strategy_bit_for_bit(name: str) -> None:
     assert wrapped.ledger.bytes_of(direction="down") == grid.array_bytes_down
 
 
-@pytest.mark.slow
 def test_metrics_equal_the_plain_metrics_plus_byte_counts() -> None:
     plain, _, _ = run(FedAvg())
     compressed, _, _ = run(Compressed(FedAvg(), uplink=None))
@@ -87,7 +84,6 @@ def test_arrays_that_numpy_cannot_read_pass() -> None:
     assert strategy.ledger.bytes_of(direction="down") == grid.array_bytes_down > 0
 
 
-@pytest.mark.slow
 def test_a_custom_loop_is_counted_and_resumes(
     tmp_path: Path,
 ) -> None:

@@ -15,8 +15,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, Consensus
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import distance, quadratic_app, train
 
-pytestmark = pytest.mark.ci
-
 
 @dataclass(frozen=True)
 class Largest(fll.TopK):

@@ -33,8 +33,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import Arrays, app_of, logged, record_of, train
 
-pytestmark = pytest.mark.ci
-
 SHAPE = 60, 50
 OPTIMUM = np.random.default_rng(0).normal(size=SHAPE).astype(np.float32)
 
@@ -196,7 +194,6 @@ LOGGED: list[tuple[Callable[[Arrays, int], Arrays], str, str, dict[str, Any]]] =
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("app", "uplink", "advice", "right"), LOGGED)
 def test_the_settings_that_the_log_recommends_have_the_stated_effect(
     app: Callable[[Arrays, int], Arrays],

@@ -24,8 +24,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 #: How many of the 30 entries are kept in each round.
 KEPT = [30, 24, 18, 12, 6, 6, 6]
 UPLINK = "*: topk(fraction=linear(1.0, 0.2, rounds=5))"

@@ -10,8 +10,6 @@ from fl_lowrank.strategies import Compressed, CompressedGrid, FedBuff
 from fl_lowrank.tools.testing import LoopbackGrid
 from tests.support.small_runs import quadratic_app, train
 
-pytestmark = pytest.mark.ci
-
 TOPK = "*: topk(fraction=0.2)"
 
 

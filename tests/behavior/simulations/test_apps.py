@@ -75,7 +75,6 @@ def test_a_run_writes_its_files(tmp_path: Path) -> None:
     assert folder.read("error.json") is None
 
 
-@pytest.mark.slow
 def test_the_downlink_is_compressed(tmp_path: Path) -> None:
     _, first, *others = _train(tmp_path, downlink="uniform(bits=4)", num_rounds=3)
     assert 0 < first["bytes_down"] < NUM_CLIENTS * 4 * 55_018 / 5
@@ -85,7 +84,6 @@ def test_the_downlink_is_compressed(tmp_path: Path) -> None:
         assert entry["num_replies"] == NUM_CLIENTS
 
 
-@pytest.mark.slow
 def test_memory_setting_selects_the_server_feedback_state(tmp_path: Path) -> None:
     def accuracies(memory: str) -> list[float]:
         changes = {"feedback": "ef21", "num_rounds": 4, "fraction_train": 0.5}
@@ -98,7 +96,6 @@ def test_memory_setting_selects_the_server_feedback_state(tmp_path: Path) -> Non
         run_federated(_grid(s := _settings(memory="none")), s)
 
 
-@pytest.mark.slow
 def test_the_model_is_evaluated_every_few_rounds(tmp_path: Path) -> None:
     settings = _settings(
         out=str(tmp_path / "run"), uplink="none", num_rounds=4, evaluate_every=3
@@ -120,7 +117,6 @@ def _omit_times(entry: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-@pytest.mark.slow
 def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     def run(name: str, num_rounds: int) -> list[dict[str, Any]]:
         checkpoint = str(tmp_path / f"{name}.ckpt")
@@ -135,7 +131,6 @@ def test_run_resumes_from_its_checkpoint(tmp_path: Path) -> None:
         assert _omit_times(resumed) == _omit_times(whole)
 
 
-@pytest.mark.slow
 def test_a_resumed_run_drops_the_state_of_evicted_clients(tmp_path: Path) -> None:
     settings = _settings(
         out=str(tmp_path / "run"),
@@ -155,7 +150,6 @@ def test_a_resumed_run_drops_the_state_of_evicted_clients(tmp_path: Path) -> Non
     assert set(members) == {f"partition-{i}" for i in range(2, len(grid.node_ids))}
 
 
-@pytest.mark.slow
 def test_runs_are_reproducible_from_the_seed(tmp_path: Path) -> None:
     def losses(name: str, seed: int) -> list[float]:
         uplink = "shrunk(inner=randk(fraction=0.1))"
@@ -167,7 +161,6 @@ def test_runs_are_reproducible_from_the_seed(tmp_path: Path) -> None:
     assert losses("other", 1) != first
 
 
-@pytest.mark.slow
 def test_clients_find_importance_weights(tmp_path: Path) -> None:
     def losses(name: str) -> list[float]:
         _, *rounds = _train(
@@ -187,7 +180,6 @@ def test_clients_find_importance_weights(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedavgm", "fedadam"])
-@pytest.mark.quick_cases("fedavg")
 def test_strategies_without_compression(tmp_path: Path, strategy: str) -> None:
     settings = _settings(
         out=str(tmp_path), uplink="none", strategy=strategy, server_lr=0.01
@@ -207,7 +199,6 @@ def test_start_seconds_are_added_to_each_training_job() -> None:
     assert long == pytest.approx([seconds + 7.0 for seconds in short])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("uplink", ["none", "topk(fraction=0.01)"])
 def test_fedbuff_does_not_wait_for_stragglers(tmp_path: Path, uplink: str) -> None:
     """Each model version is recorded with its simulated time and its bytes."""
@@ -270,7 +261,6 @@ def test_run_fails_if_every_client_fails_without_compression(tmp_path: Path) -> 
     assert error["type"] == "ClientError"
 
 
-@pytest.mark.slow
 def test_run_fails_if_every_client_diverges(tmp_path: Path) -> None:
     settings = _settings(out=str(tmp_path), lr=1e9, num_rounds=5)
     with pytest.raises(SimulationError, match="no client returned a usable update"):
@@ -278,7 +268,6 @@ def test_run_fails_if_every_client_diverges(tmp_path: Path) -> None:
     assert (RunFolder(tmp_path).read("error.json") or {})["type"] == "SimulationError"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feedback", "uplink", "sent"),
     [
@@ -324,7 +313,6 @@ def test_incompatible_feedback_and_compressor_are_rejected_before_training(
     assert RunFolder(tmp_path).read_rounds() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("uplink", ["topk(fraction=0.1)", "none", "budget(bytes=3000)"])
 def test_rounds_record_the_bytes_of_each_array(uplink: str, tmp_path: Path) -> None:
     settings = _settings(out=str(tmp_path), uplink=uplink, model="digits-cnn-bn")

@@ -32,7 +32,6 @@ def compressed(summary: Summary, **changes: object) -> Summary:
     return replace(summary, config={**summary.config, "run_config": run_config})
 
 
-@pytest.mark.slow
 def test_first_rounds_match_the_stored_baseline(uncompressed: Summary) -> None:
     baseline = baseline_of([compressed(uncompressed)])
     assert baseline is not None

@@ -1,7 +1,6 @@
 """A client's exception ends a simulated run; faults do not, and show in the report."""
 
 import itertools
-import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +15,6 @@ from simulations.report.notes import notes
 from simulations.report.summary import read_summaries
 from simulations.runner.in_process import train_over_loopback
 from simulations.storage.results import RunFolder
-from tests.support.simulation_runs import ONE_WORKER, REPOSITORY, run
 
 IMPORTANCE = "md_weighted_greedy(fraction=0.15, steps=2)"
 
@@ -67,9 +65,6 @@ def read_notes(settings: Settings) -> str:
     ],
     ids=str,
 )
-@pytest.mark.quick_cases(
-    "{}-train_locally-1", "{'strategy': 'fedbuff'}-train_locally-5"
-)
 def test_one_exception_ends_the_run_which_then_resumes(
     changes, name, call, settings, monkeypatch
 ):
@@ -101,7 +96,6 @@ def test_a_deployment_outlasts_an_exception(settings, monkeypatch):
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
-@pytest.mark.quick_cases("fedavg")
 def test_the_report_counts_missing_and_rejected_updates(
     strategy, settings, monkeypatch
 ):
@@ -120,7 +114,6 @@ def test_the_report_counts_missing_and_rejected_updates(
     assert "1 missing and 1 rejected of " in read_notes(settings)
 
 
-@pytest.mark.ci
 def test_injected_faults_do_not_end_the_run(settings):
     # Exchanges 1 and 2 register the clients, and each further one is a round.
     settings = replace(settings, fraction_evaluate=0.0)
@@ -132,44 +125,3 @@ def test_injected_faults_do_not_end_the_run(settings):
     assert "2 missing and 0 rejected of 9 updates, in rounds 2, 3;" in read_notes(
         settings
     )
-
-
-#: A sitecustomize by which a worker of Ray fails in its fifth training step.
-BREAK = """
-import itertools, os, sys
-
-def watch(event, arguments, done=[]):
-    if event == "import" and arguments[0].endswith(".local.training") and not done:
-        import torch
-
-        done.append(True)
-        backward, steps = torch.Tensor.backward, itertools.count(1)
-        torch.Tensor.backward = lambda x: {} if next(steps) == 5 else backward(x)
-
-if "default_worker.py" in " ".join(sys.orig_argv):
-    sys.addaudithook(watch)
-"""
-
-
-@pytest.mark.slow(minutes=2)
-@pytest.mark.parametrize(
-    ("failure", "text"),
-    [("1 / 0", "ZeroDivisionError: division by zero;"), ("os._exit(1)", "ActorDied")],
-)
-def test_on_ray_the_command_fails_and_resumes(failure, text, tmp_path):
-    flags = "--num-clients 2 --num-rounds 4 --local-steps 1 --train-samples 60 --name a"
-    hook = tmp_path / "hook"
-    hook.mkdir()
-    (hook / "sitecustomize.py").write_text(BREAK.format(failure))
-    environment = ONE_WORKER | {"PYTHONPATH": f"{hook}{os.pathsep}{REPOSITORY}"}
-    ended = run(tmp_path, *flags.split(), environment=environment)
-    assert ended.exit_code == 1, ended
-    assert ended.stderr.startswith(f"Error: a client raised {text}")
-    assert "Finished" not in ended.stdout
-    assert not ended.processes_left()
-    folder = RunFolder(tmp_path / "runs" / "a")
-    assert len(folder.read_rounds()) == 3
-
-    ended = run(tmp_path, *flags.split(), "--resume", "--engine", "loopback")
-    assert ended.exit_code == 0, ended
-    assert [entry["num_replies"] for entry in folder.read_rounds()] == [0, 2, 2, 2, 2]

@@ -17,7 +17,6 @@ from simulations.report.summary import read_summaries
 from simulations.runner.arguments import read_arguments
 from simulations.runner.gpus import gpu_share
 from simulations.storage.results import RunFolder
-from tests.support.simulation_runs import run
 
 
 def rows(*arguments: str) -> list[tuple[str, str]]:
@@ -147,7 +146,6 @@ def reported(root: Path, width: int = 200) -> str:
     return text.getvalue()
 
 
-@pytest.mark.slow
 def test_report_notes_differences_between_rows(tmp_path: Path) -> None:
     write(tmp_path / "a" / "seed-0", 4)
     write(tmp_path / "b" / "seed-0", 2, downlink="ecsq(nmse=0.2)")
@@ -160,7 +158,6 @@ def test_report_notes_differences_between_rows(tmp_path: Path) -> None:
     assert "differ" not in reported(tmp_path)
 
 
-@pytest.mark.slow
 def test_the_report_notes_settings_changed_on_resume(tmp_path: Path) -> None:
     write(tmp_path, 4, uplink="sign()")
     config = json.loads((tmp_path / "config.json").read_text())
@@ -172,7 +169,6 @@ def test_the_report_notes_settings_changed_on_resume(tmp_path: Path) -> None:
     assert "until round 2 the run had uplink 'f16()', now 'sign()'" in shown
 
 
-@pytest.mark.slow
 def test_the_report_of_the_default_fits_80_columns(tmp_path: Path) -> None:
     write(tmp_path, 4, uplink=DEFAULT_UPLINK)
     initial, *later = RunFolder(tmp_path).read_rounds()
@@ -195,7 +191,6 @@ def test_old_files_with_a_missing_or_repeated_round_are_read(tmp_path: Path) -> 
     assert summary.bytes_up == 1000 + 3000 + 4000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "names", [["[bold]x", "*.bias: f16()"], [f"n{i}" for i in range(12)]]
 )
@@ -208,24 +203,3 @@ def test_plot_is_drawn_for_unusual_names_and_lengths(
     shown = reported(tmp_path)
     assert all(name in shown for name in names)
     assert (tmp_path / "plot.png").stat().st_size > 10_000
-
-
-@pytest.mark.slow
-def test_comparison_runs_and_resumes_from_the_command_line(tmp_path: Path) -> None:
-    arguments = (
-        *("--engine", "loopback", "--num-clients", "3", "--num-rounds", "1"),
-        *("--model", "logistic", "--set", "train-samples=60", "--name", "own"),
-    )
-    both = ("--uplink", "sign()", "--uplink", "topk(fraction=0.1) >> natural()")
-    ended = run(tmp_path, *arguments, *both)
-    assert ended.exit_code == 0, ended
-    assert "Runs to execute: 2 (settings: 2)." in ended.stdout
-    # Resuming adds a row and keeps the others, but rejects incomparable settings.
-    ended = run(tmp_path, *arguments, "--uplink", "f16()", "--resume")
-    assert ended.exit_code == 0, ended
-    root = tmp_path / "runs" / "own"
-    found = [summary.name for summary in read_summaries(root)]
-    assert found == ["sign()", "topk(fraction=0.1) >> natural()", "f16()"]
-    ended = run(tmp_path, *arguments, *both, "--resume", "--set", "lr=0.7")
-    assert ended.exit_code == 1
-    assert "a different lr (0.1, now 0.7)" in ended.stderr

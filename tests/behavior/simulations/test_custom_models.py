@@ -90,7 +90,6 @@ def test_an_ordinary_module_trains_and_repeats(optimizer):
     ],
 )
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
-@pytest.mark.quick_cases("cpu-importance")
 def test_an_ordinary_module_learns_in_a_federation(
     changes, device, tmp_path, monkeypatch
 ):
@@ -174,7 +173,6 @@ class Squeezing(nn.Linear):
         ),
     ],
 )
-@pytest.mark.quick_cases("squeezing", "sparse")
 def test_a_model_that_passes_one_batch_does_not_fail_later(build, dtype):
     model, y = build(), torch.arange(17) % 2
     x = torch.stack([y, y], dim=1).to(dtype)

@@ -2,8 +2,6 @@
 
 import os
 import shutil
-import signal
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -16,7 +14,6 @@ from simulations.report.summary import read_summaries
 from simulations.server.strategy import Annealed
 from simulations.storage import client_state
 from simulations.storage.results import RunFolder, read_configs
-from tests.support import simulation_runs
 
 SMALL = "--engine loopback --train-samples 120 --local-steps 2"
 SAMPLED = f"{SMALL} --set model=mlp --num-clients 4 --fraction-train 0.5 --num-rounds 5"
@@ -73,23 +70,16 @@ def backdate():
         f"--uplink '{FAMILIES['importance']['uplink']}'",
         "--uplink topk(fraction=0.1) --feedback ef21",
         "--strategy fedadam",
-        *(
-            pytest.param(flags, marks=pytest.mark.ci)
-            for flags in (
-                "--strategy fedavgm --model digits-cnn-bn",
-                "--lr-end-factor 0.1 --augment crop-flip",
-                "--strategy diloco --preset compact",
-                "--uplink topk(fraction=0.1) --feedback ef21 --memory per-node",
-                "--optimizer adamw --moments compressed",
-                "--initial-model seed --fraction-evaluate 1",
-                "--feedback plain",
-                "--uplink identity()",
-            )
-        ),
+        "--strategy fedavgm --model digits-cnn-bn",
+        "--lr-end-factor 0.1 --augment crop-flip",
+        "--strategy diloco --preset compact",
+        "--uplink topk(fraction=0.1) --feedback ef21 --memory per-node",
+        "--optimizer adamw --moments compressed",
+        "--initial-model seed --fraction-evaluate 1",
+        "--feedback plain",
+        "--uplink identity()",
     ],
 )
-@pytest.mark.quick_cases("--uplink powersgd(rank=2)")
-@pytest.mark.ci_sample(3)
 def test_a_stop_between_rounds_changes_no_bit(flags, simulate):
     flags = f"{SAMPLED} {flags}"
     simulate(f"{flags} --name whole")
@@ -104,7 +94,7 @@ def test_a_stop_between_rounds_changes_no_bit(flags, simulate):
     "flags",
     [
         f"{SMALL} --model logistic --num-clients 2 --num-rounds 5 --uplink none",
-        pytest.param(SAMPLED, marks=pytest.mark.ci),
+        SAMPLED,
     ],
     ids=["plain", "compressed"],
 )
@@ -160,7 +150,6 @@ def test_a_comparison_grows_by_rows_seeds_and_rounds(simulate):
     assert {row.num_rounds for row in read_summaries(ROOT)} == {3}
 
 
-@pytest.mark.ci
 def test_a_single_run_becomes_part_of_a_comparison(simulate):
     flags = f"digits-compare {TINY} --seed 0 --only default"
     simulate(f"{flags} --name whole")
@@ -220,24 +209,3 @@ def test_the_older_pathological_partition_is_never_mixed_in_silence(simulate):
     backdate()
     simulate(f"{flags} --seeds 2")
     assert "cannot be compared" in simulate(f"{flags} --seeds 3", 1)
-
-
-@pytest.mark.slow(minutes=2)
-def test_a_run_that_is_killed_on_ray_keeps_residuals_and_references(tmp_path):
-    flags = "--model mlp --num-clients 4 --num-rounds 12 --name a"
-    environment, root = simulation_runs.ONE_WORKER, tmp_path / ROOT
-    started = simulation_runs.Started(tmp_path, *flags.split(), environment=environment)
-    while len(RunFolder(root).read_rounds()) < 4 and started.process.poll() is None:
-        time.sleep(0.05)
-    time.sleep(0.3)
-    started.find("flwr-simulation").kill()
-    started.process.send_signal(signal.SIGINT)
-    assert RESUME in started.wait().stderr
-    ended = simulation_runs.run(tmp_path, *RESUME.split(), environment=environment)
-    assert ended.exit_code == 0, ended
-    assert "continues in round" in ended.stdout
-    assert "lost their state" not in read_notes(root)
-    log = (root / "log.txt").read_text()
-    assert "reference missing" not in log
-    assert "residual" not in log
-    assert {x["num_replies"] for x in RunFolder(root).read_rounds()[1:]} == {4}

@@ -22,7 +22,6 @@ from simulations.storage.results import (
     get_last_round,
     read_configs,
 )
-from tests.support import simulation_runs
 from tests.support.locks import break_locks
 from tests.support.reports import read_labels
 from tests.support.result_folders import (
@@ -64,10 +63,6 @@ def commands(tmp_path, monkeypatch):
 
 def count_rounds(root=ROOT):
     return {row.name: row.num_rounds for row in read_summaries(root)}
-
-
-def in_ci(*values):
-    return pytest.param(*values, marks=pytest.mark.ci)
 
 
 def list_labels(root=ROOT):
@@ -170,7 +165,7 @@ def own_rows(commands):
     return ["part(fraction=0.5)", "part(fraction=0.25)"]
 
 
-@pytest.mark.parametrize("default", [0.9, in_ci(0.25)])
+@pytest.mark.parametrize("default", [0.9, 0.25])
 def test_an_edited_default_changes_no_label(default, commands, own_rows):
     commands.write_compressor(default=default)
     commands.resume()
@@ -187,7 +182,7 @@ def test_a_label_changes_only_when_its_run_is_repeated(commands, own_rows):
     assert list_labels(ROOT / "replaced/2") == own_rows[:1]
 
 
-@pytest.mark.parametrize("flags", ["--seeds 2", in_ci("--uplink part(fraction=0.5)")])
+@pytest.mark.parametrize("flags", ["--seeds 2", "--uplink part(fraction=0.5)"])
 def test_a_label_omits_a_default_that_would_mislead(flags, commands, own_rows):
     commands.write_compressor(default=0.9)
     commands.resume(flags)
@@ -195,7 +190,7 @@ def test_a_label_omits_a_default_that_would_mislead(flags, commands, own_rows):
 
 
 @pytest.mark.parametrize(
-    ("num_rounds", "label"), [(2, "part(fraction=0.5)"), in_ci(3, "part()")]
+    ("num_rounds", "label"), [(2, "part(fraction=0.5)"), (3, "part()")]
 )
 def test_a_single_run_brings_its_arguments_into_a_row(num_rounds, label, commands):
     commands.write_compressor()
@@ -216,7 +211,7 @@ def test_a_run_without_stored_arguments_keeps_its_label(commands, own_rows):
     assert read_labels(ROOT)["part"] == "part(fraction=0.9)"
 
 
-@pytest.mark.parametrize("num_rounds", [in_ci(2), 3, in_ci(10)])
+@pytest.mark.parametrize("num_rounds", [2, 3, 10])
 def test_a_stopped_extension_can_be_shortened(num_rounds, commands):
     commands.start(ROWS)
     commands.before_round = crash_in_round(6)
@@ -246,7 +241,7 @@ def test_the_rounds_of_a_running_extension_count(commands):
     commands.resume("--num-rounds 4")
 
 
-@pytest.mark.parametrize("default", [in_ci(0.5), 0.9])
+@pytest.mark.parametrize("default", [0.5, 0.9])
 def test_an_import_replaces_one_with_its_file_name(default, commands, own_rows):
     os.chdir(shutil.copytree(Path.cwd(), "../copy"))
     commands.write_compressor(default=default)
@@ -258,7 +253,7 @@ def test_an_import_replaces_one_with_its_file_name(default, commands, own_rows):
     assert list_labels() == own_rows
 
 
-@pytest.mark.parametrize("suffix", [".py", in_ci("")])
+@pytest.mark.parametrize("suffix", [".py", ""])
 def test_a_missing_import_is_dropped_if_another_is_named(suffix, commands):
     commands.write_compressor()
     commands.start(f"--import part{suffix} {OWN_ROWS}")
@@ -355,7 +350,6 @@ def test_a_file_system_without_locks_works(commands, monkeypatch):
         ),
     ],
 )
-@pytest.mark.ci
 def test_existing_rows_keep_their_rates(first, added, rate, values, commands):
     commands.start(first)
     commands.resume(f"{added} --{rate} 0.01")
@@ -450,18 +444,3 @@ def test_decentralised_rows_with_other_rates_are_named(tmp_path):
         folder.append_round({"round": 1, "accuracy": 1, "accuracy_of_mean": 1})
     (note,) = describe_unlike_runs(read_summaries(tmp_path))
     assert note == "The rows differ in --lr: 0.1 (cycle); 0.2 (torus)."
-
-
-@pytest.mark.slow
-def test_a_killed_command_leaves_no_writer_and_no_lock(commands):
-    flags = f"{TASK} --name a --num-rounds 10000".split()
-    started = simulation_runs.Started(Path.cwd(), *flags, environment=None)
-    try:
-        started.wait_for(ROOT / "rounds.jsonl")
-        assert IN_USE in commands.resume(exit_code=1)
-    finally:
-        started.process.kill()
-    assert not started.wait(60).processes_left()
-    (ROOT / "run.ckpt").unlink(missing_ok=True)
-    commands.before_run = crash
-    assert "starts again" in commands.resume(exit_code=1)

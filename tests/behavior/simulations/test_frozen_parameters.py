@@ -26,7 +26,6 @@ TASK = (
 )
 
 
-@pytest.mark.quick_cases("identity()")
 @pytest.mark.parametrize("uplink", ["identity()", "none"])
 def test_an_uncompressed_row_shows_no_saving(simulate, uplink, caplog):
     caplog.set_level(logging.INFO, "flwr")

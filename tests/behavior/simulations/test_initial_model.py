@@ -14,8 +14,6 @@ from simulations.messages.task_spec import TaskSpec
 from simulations.server_app import run_federated
 from simulations.storage.results import Round, RunFolder
 
-pytestmark = pytest.mark.slow
-
 SEEDED = Settings(
     model="mlp",
     train_samples=200,

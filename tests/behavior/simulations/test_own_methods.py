@@ -10,20 +10,9 @@ from simulations.report.summary import read_summaries
 from simulations.runner.arguments import read_arguments
 from simulations.runner.in_process import train_over_loopback
 from simulations.server.strategy import build_strategy
-from tests.support import simulation_runs
 
 OWN = "tests.support.own_strategies"
 TASK = "--dataset digits --train-samples 60 --num-clients 2 --num-rounds 1 --name a"
-MINE = """
-from dataclasses import dataclass
-from flwr.serverapp.strategy import FedMedian as Median
-from fl_lowrank import TopK
-
-@dataclass(frozen=True)
-class Mine(TopK):
-    name = "mine"
-    fraction: float = 0.1
-"""
 
 
 @pytest.mark.parametrize(
@@ -92,7 +81,7 @@ def test_labels_keep_the_arguments_that_differ(specs):
     ("selection", "first", "lines"),
     [
         ("--only uncompressed", 0, ["sign", "powersgd"]),
-        pytest.param("", 4, ["top-k", "sign", "powersgd"], marks=pytest.mark.ci),
+        ("", 4, ["top-k", "sign", "powersgd"]),
     ],
 )
 def test_added_rows_get_a_line_for_each_compressor(
@@ -113,18 +102,3 @@ def test_added_rows_get_a_line_for_each_compressor(
         "rank=1, num_iterations=2",
         "powersgd(rank=2, num_iterations=1) >> f16()",
     ]
-
-
-@pytest.mark.slow(minutes=1)
-def test_a_file_serves_on_ray_and_in_a_resume(tmp_path):
-    (tmp_path / "a,b").mkdir()
-    (tmp_path / "a,b" / "code.py").write_text(MINE)  # the name of a standard module
-    first = f"{TASK} --import a,b/code.py --uplink mine() --strategy a,b/code.py:Median"
-    for flags in first, "--name a --resume --num-rounds 2 --engine loopback":
-        ended = simulation_runs.run(
-            tmp_path, *flags.split(), environment=simulation_runs.ONE_WORKER
-        )
-        assert ended.exit_code == 0, ended
-    (summary,) = read_summaries(tmp_path / "runs" / "a")
-    assert (summary.name, summary.num_rounds) == ("mine()", 2)
-    assert summary.uplink_ratio > 5

@@ -27,7 +27,7 @@ OWN = "tests.support.own_strategies"
 SMALL = Settings(
     model="logistic", train_samples=80, local_steps=2, num_rounds=4, uplink="none"
 )
-UPLINKS = ["none", pytest.param("identity()", marks=pytest.mark.ci)]
+UPLINKS = ["none", "identity()"]
 DECAYING = replace(SMALL, strategy=f"{OWN}:Decaying", fraction_evaluate=1.0)
 
 
@@ -64,7 +64,6 @@ def list_draws(lines):
 
 @pytest.mark.parametrize("uplink", UPLINKS)
 @pytest.mark.parametrize("is_resumed", [False, True])
-@pytest.mark.quick_cases("True-none")
 def test_rates_metrics_and_model_are_those_of_plain_flower(
     uplink, is_resumed, tmp_path
 ):
@@ -90,14 +89,12 @@ def test_rates_metrics_and_model_are_those_of_plain_flower(
     torch.testing.assert_close(model, plain.arrays.to_torch_state_dict())
 
 
-@pytest.mark.ci
 def test_an_extended_schedule_keeps_the_strategys_factor(tmp_path):
     train(tmp_path, DECAYING, lr_end_factor=0.2, num_rounds=2)
     rates = list_rates(train(tmp_path, DECAYING, lr_end_factor=0.2))
     assert rates == pytest.approx([0.1, 0.02 * 0.7, 0.04 * 0.7, 0.02 * 0.49])
 
 
-@pytest.mark.ci
 def test_a_checkpoint_without_a_factor_continues_with_the_schedule(tmp_path):
     def schedule_as_in_0_17(self, server_round, config):
         config["lr"] = DECAYING.lr_in(server_round)

@@ -68,10 +68,6 @@ def test_ignored_settings_and_lost_state_are_named_once(list_warnings):
         ("--evict-after 2 --feedback ef21", ""),
     ],
 )
-@pytest.mark.quick_cases(
-    "--momentum 0.9 --alpha 1 --preset compact --uplink sign()-",
-    "--held-out 0 --fraction-evaluate 1-fraction-evaluate",
-)
 def test_a_flag_without_effect_is_named(flags, ignored):
     arguments = read_arguments(f"{TINY} {flags}".split())
     runs = [run.settings for run in arguments.all_runs]

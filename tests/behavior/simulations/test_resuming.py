@@ -54,7 +54,6 @@ def round_metrics(folder: Path) -> list[Round]:
     return [{key: entry[key] for key in keys} for entry in rounds]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stop_in", [1, 2, 4])
 def test_no_round_is_lost_between_aggregation_and_evaluation(
     stop_in: int, tmp_path: Path
@@ -77,7 +76,6 @@ def test_no_round_is_lost_between_aggregation_and_evaluation(
     assert RunFolder(stopped / "run").read("error.json") is None
 
 
-@pytest.mark.slow
 def test_an_older_checkpoint_counts_no_round_twice(tmp_path: Path) -> None:
     settings = in_folder(tmp_path)
     run_until(replace(settings, num_rounds=2))
@@ -91,7 +89,6 @@ def test_an_older_checkpoint_counts_no_round_twice(tmp_path: Path) -> None:
     assert [entry["round"] for entry in round_metrics(tmp_path)] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
 def test_a_new_folder_gets_all_rounds_of_the_checkpoint(tmp_path: Path) -> None:
     settings = in_folder(tmp_path)
     run_until(replace(settings, num_rounds=3))
@@ -101,7 +98,6 @@ def test_a_new_folder_gets_all_rounds_of_the_checkpoint(tmp_path: Path) -> None:
     assert round_metrics(tmp_path)[:4] == before
 
 
-@pytest.mark.slow
 def test_a_new_run_does_not_mix_with_another(tmp_path: Path) -> None:
     settings = in_folder(tmp_path)
     run_until(replace(settings, num_rounds=1))
@@ -112,7 +108,6 @@ def test_a_new_run_does_not_mix_with_another(tmp_path: Path) -> None:
     assert round_metrics(tmp_path) == before
 
 
-@pytest.mark.slow
 def test_config_says_which_rounds_had_which_settings(tmp_path: Path) -> None:
     settings = in_folder(tmp_path)
     run_until(replace(settings, num_rounds=4, uplink="topk(fraction=0.5)"), None)

@@ -72,7 +72,6 @@ def record_into(batches):
         PIXELS.to(torch.uint16),
     ],
 )
-@pytest.mark.quick_cases("float64", "bfloat16")
 def test_tensors_keep_their_axes_dtype_and_values(x, define, tmp_path):
     batches = []
     settings = define(x, record_into(batches), batch_size=8)
@@ -149,7 +148,6 @@ def test_a_missing_resource_selects_no_form(fail, remedy, define):
         lambda z: 1 / (1 + (-z).exp()).view(-1),
     ],
 )
-@pytest.mark.quick_cases("in a dict")
 def test_one_output_has_the_binary_cross_entropy(after, define):
     def build():
         model = Net(after=after, num_outputs=1)

@@ -188,18 +188,9 @@ def differs(first: object, second: object) -> bool:
     return first != pytest.approx(second, rel=1e-5)
 
 
-def list_marked_cases():
-    """Yield the first row of each setting as a quick test, and the others for CI."""
-    seen = set()
-    for case in CASES:
-        kind, name, _, result, _ = case
-        marks = [pytest.mark.ci] if (kind, name) in seen else []
-        seen.add((kind, name))
-        yield pytest.param(*case, marks=marks, id=f"{kind}-{name}-{result}")
-
-
 @pytest.mark.parametrize(
-    ("kind", "name", "values", "result", "others"), list(list_marked_cases())
+    ("kind", "name", "values", "result", "others"),
+    [pytest.param(*case, id=f"{case[0]}-{case[1]}-{case[3]}") for case in CASES],
 )
 def test_a_setting_has_its_effect(
     kind: str, name: str, values: tuple[Any, ...], result: str, others: dict[str, Any]
@@ -221,7 +212,6 @@ def test_a_setting_has_its_effect(
         replace(BASES["decentralised"], **GOSSIP),
     ],
 )
-@pytest.mark.quick_cases("default codecs")
 def test_results_do_not_differ_by_chance(settings: TaskSettings) -> None:
     first, second = simulate(settings), simulate.__wrapped__(settings)
     for key in first.keys() & {result for *_, result, _ in CASES}:
@@ -239,7 +229,6 @@ def test_results_do_not_differ_by_chance(settings: TaskSettings) -> None:
     ],
     ids=["nothing", "batches", "plain sampling", "sampling", "compressor"],
 )
-@pytest.mark.quick_cases("batches", "compressor")
 def test_the_seed_reaches_each_random_choice(
     changes: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -67,7 +67,6 @@ def load_site(settings, source):
     ],
 )
 @pytest.mark.usefixtures("_both_runtimes")
-@pytest.mark.quick_cases("simulated-seeded model", "deployed-fedbuff")
 def test_sites_that_lack_classes_learn_all(changes, tmp_path, caplog):
     files = write_file(tmp_path / "a", [1, 2]), write_file(tmp_path / "b", [0])
     run_sites(create_settings(tmp_path, **changes), *files)
@@ -154,7 +153,6 @@ def test_only_the_nodes_log_names_an_unknown_label(tmp_path, caplog):
     [([0, 1, 2], 0), pytest.param([1, 2], 1, id="other classes")],
 )
 @pytest.mark.usefixtures("_both_runtimes")
-@pytest.mark.quick_cases("deployed-other classes")
 def test_the_server_warns_of_other_data(classes, num_warnings, tmp_path, caplog):
     settings = create_settings(tmp_path, partition="iid")
     own = write_file(tmp_path / "a", classes)
@@ -168,7 +166,6 @@ def test_the_server_warns_of_other_data(classes, num_warnings, tmp_path, caplog)
 @pytest.mark.parametrize(
     "changes", [{}, pytest.param(FEDBUFF, id="fedbuff"), FEDBUFF | {"uplink": "none"}]
 )
-@pytest.mark.quick_cases("deployed-fedbuff")
 def test_the_server_warns_of_a_dataset_that_is_not_used(changes, tmp_path, caplog):
     settings = create_settings(tmp_path, partition="iid", **changes)
     run_sites(settings, settings.dataset, write_file(tmp_path / "a", [1, 2]))

@@ -38,7 +38,6 @@ def test_the_model_and_its_description_repeat_the_test_loss(simulate):
 
 
 @pytest.mark.parametrize("more", ["--num-rounds 2", "--seeds 2"])
-@pytest.mark.quick_cases("--num-rounds 2")
 def test_a_run_that_began_with_two_outputs_keeps_them(more, simulate, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Binary.__init__, "__defaults__", (2,))

@@ -54,7 +54,6 @@ def custom_loop(grid: Grid, num_rounds: int, dropped: Iterable[int] = ()) -> np.
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21", "plain"])
-@pytest.mark.quick_cases("ef")
 def test_a_strategy_over_the_grid_matches_compressed(feedback: str) -> None:
     grid = CompressedGrid(LoopbackGrid(quadratic_app(), NUM_NODES), UPLINK, feedback)
     over_grid = train(FedAvg(), grid=grid, num_rounds=3)
@@ -74,7 +73,6 @@ def start_each_round(strategy: Strategy, grid: Grid, num_rounds: int) -> ArrayRe
     return arrays
 
 
-@pytest.mark.slow
 def test_repeated_starts_over_the_grid_are_one_run() -> None:
     """The schedule continues; `Compressed` instead recommends `CompressedGrid`."""
     uplink = "*: topk(fraction=cosine(1.0, 0.1, rounds=6))"
@@ -126,7 +124,6 @@ def averaged(replies: Iterable[Message]) -> np.ndarray:
 
 
 @pytest.mark.parametrize("order", ["together", "in turn"])
-@pytest.mark.quick_cases("in turn")
 def test_clusters_of_clients_can_train_separate_models(order: str) -> None:
     loopback = LoopbackGrid(quadratic_app(), NUM_NODES)
     grid, nodes = CompressedGrid(loopback, "identity()"), loopback.node_ids
@@ -145,7 +142,6 @@ def test_clusters_of_clients_can_train_separate_models(order: str) -> None:
     np.testing.assert_allclose(b, fedavg_by_hand(4, [2, 3]), rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_a_model_may_be_sent_again_before_it_is_averaged(evaluates: bool) -> None:
     """The model goes to a second group of clients, or is evaluated in between."""
@@ -162,7 +158,6 @@ def test_a_model_may_be_sent_again_before_it_is_averaged(evaluates: bool) -> Non
     np.testing.assert_allclose(w, expected, rtol=1e-4, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value", [-np.inf, -1e9])
 @pytest.mark.parametrize("is_custom_loop", [False, True])
 def test_constants_do_not_hide_which_replies_were_used(

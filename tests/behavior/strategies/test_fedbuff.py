@@ -48,7 +48,6 @@ def make_strategies(*args: object, **options: object) -> list[Strategy]:
 
 
 @pytest.mark.parametrize("variant", [0, 1])
-@pytest.mark.quick_cases("1")
 def test_without_staleness_fedbuff_equals_fedavg(variant: int) -> None:
     strategy = make_strategies(NUM_NODES, NUM_NODES)[variant]
     result = train(strategy, num_rounds=5)
@@ -170,7 +169,6 @@ def slow_and_fast(**options: object) -> TimedGrid:
     return TimedGrid(app, 8, seconds=seconds, **options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -194,7 +192,6 @@ def test_compressed_fedbuff_reaches_the_optimum(settings: dict[str, object]) -> 
     assert sum(row["dropped"] for row in rows) == 0
 
 
-@pytest.mark.slow
 def test_moments_are_averaged_over_the_clients_of_a_version() -> None:
     def loss(inner: Strategy) -> float:
         return loss_of(
@@ -207,7 +204,6 @@ def test_moments_are_averaged_over_the_clients_of_a_version() -> None:
     )
 
 
-@pytest.mark.slow
 def test_the_seed_alone_determines_client_sampling() -> None:
     """Neither node IDs, which change in each run, nor the global ``random`` matter."""
 
@@ -224,7 +220,6 @@ def test_the_seed_alone_determines_client_sampling() -> None:
     assert clients(2) != first
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("at", [5, 6, 7])  # in the second version, or before the third
 def test_a_restart_keeps_the_buffered_updates(at: int, tmp_path: Path) -> None:
     """The server dies while a client trains; only that training job is lost."""
@@ -259,7 +254,6 @@ def test_a_restart_keeps_the_buffered_updates(at: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("variant", [0, 1])
-@pytest.mark.quick_cases("0")
 def test_a_slow_link_does_not_delay_new_versions(variant: int) -> None:
     """One of four clients needs 80 s to send its update, the others 1 s."""
     up = [0.05, 4.0, 4.0, 4.0]

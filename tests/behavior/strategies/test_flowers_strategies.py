@@ -55,7 +55,6 @@ class Delegating(Strategy):
 
 
 @pytest.mark.parametrize("name", [*LINEAR, *OTHERS])
-@pytest.mark.quick_cases("FedAvg")
 def test_lossless_uplink_preserves_every_strategys_result(name: str) -> None:
     """An update counts as delivered even if the strategy then discards it."""
     make = (LINEAR | OTHERS)[name]
@@ -160,7 +159,6 @@ PRIVATE = ["fixed clipping", "adaptive clipping"]
 
 
 @pytest.mark.parametrize("name", PRIVATE)
-@pytest.mark.quick_cases("fixed clipping")
 def test_an_error_does_not_make_dp_skip_the_round(name: str) -> None:
     def fail(reply: Message) -> None:
         raise RuntimeError("out of memory")
@@ -172,7 +170,6 @@ def test_an_error_does_not_make_dp_skip_the_round(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", PRIVATE)
-@pytest.mark.quick_cases("fixed clipping")
 def test_dp_continues_after_a_round_without_usable_replies(name: str) -> None:
     rounds: list[int] = []
 
@@ -222,7 +219,6 @@ CLIENT_SIDE = {
 @pytest.mark.parametrize(
     "uplink", ["identity()", "*: topk(fraction=0.5)", "*: randk(fraction=0.5)"]
 )
-@pytest.mark.quick_cases("*: topk(fraction=0.5)-fixed")
 def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
     make, clipping_mod = CLIENT_SIDE[name]
     app = quadratic_app([CompressionMod(), clipping_mod])
@@ -232,7 +228,6 @@ def test_clients_clip_before_they_compress(name: str, uplink: str) -> None:
 
 
 @pytest.mark.parametrize("name", CLIENT_SIDE)
-@pytest.mark.quick_cases("fixed")
 def test_the_defaults_keep_the_clipping_norm(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -256,7 +251,6 @@ def test_a_stateful_method_could_undo_clipping_and_is_rejected(
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-@pytest.mark.quick_cases("False")
 def test_the_metrics_function_sees_every_reply_once_a_round(wrapped: bool) -> None:
     calls: list[list[float]] = []
 

@@ -58,7 +58,6 @@ def test_reference_models_are_tracked_across_interleaved_requests() -> None:
     assert max(sent) < 20_000  # a quarter of the model
 
 
-@pytest.mark.ci
 def test_each_new_model_starts_a_round_if_the_loop_names_none() -> None:
     grid, loopback = federation()
     for number in (1, 2, 3):
@@ -103,7 +102,6 @@ def test_replies_to_requests_from_before_a_restart_are_errors(tmp_path: Path) ->
     [("w", 20_000, "f8"), ("w", 10_000, "f4"), ("v", 20_000, "f4")],
     ids=["after FedAdam", "submodel", "next fragment"],
 )
-@pytest.mark.quick_cases("submodel", "next fragment")
 def test_a_resumed_loop_may_send_other_arrays_than_its_last(
     tmp_path: Path, name: str, size: int, dtype: str
 ) -> None:
@@ -157,7 +155,6 @@ def test_a_killed_node_gets_its_key_back_under_a_new_id() -> None:
     assert loopback.exchange == num_exchanges  # no second registration
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("uplink", [None, "*: natural()"])
 def test_models_are_freed_even_if_some_replies_are_never_pulled(
     uplink: str | None,
@@ -177,7 +174,6 @@ def test_models_are_freed_even_if_some_replies_are_never_pulled(
     assert kept == ([] if uplink is None else [0])
 
 
-@pytest.mark.ci
 def test_another_model_may_be_evaluated_within_a_round() -> None:
     grid, loopback = federation()
     for number in (1, 2):

@@ -80,7 +80,6 @@ def ef21() -> Mod:
     ("name", "feedback"),
     list(zip([*LINEAR, *OTHERS], cycle([ef21, plain]), strict=False)),
 )
-@pytest.mark.quick_cases("FedAvg-ef21")
 def test_every_strategy_matches_the_reference_implementation(
     name: str, feedback: Callable[[], Mod]
 ) -> None:
@@ -128,7 +127,6 @@ def train_with_local_dp(
 
 
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
-@pytest.mark.quick_cases("plain")
 def test_local_dp_noise_reaches_the_global_model(feedback: str) -> None:
     """Only noisy updates are compressed, so any compressor preserves the privacy."""
     expected = train_with_local_dp(50.0, None, feedback)
@@ -138,7 +136,6 @@ def test_local_dp_noise_reaches_the_global_model(feedback: str) -> None:
     assert distance(noiseless.arrays, found.arrays) > 0.01
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
 def test_local_dp_works_with_a_lossy_compressor(feedback: str) -> None:
     """With negligible noise, the first step is clipped and later steps add to it."""

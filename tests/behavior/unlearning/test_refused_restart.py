@@ -43,7 +43,6 @@ def list_restarts(run):
         pytest.param(lambda: FedBuff(2, 2), 4, {}, id="FedBuff"),
     ],
 )
-@pytest.mark.quick_cases("default", "own start")
 def test_a_resume_does_not_replace_the_clean_model(
     create, num_rounds, settings, tmp_path
 ):
@@ -83,7 +82,6 @@ def test_a_legacy_resume_does_not_replace_the_clean_model(tmp_path):
     assert path.read_bytes() == saved
 
 
-@pytest.mark.ci
 def test_a_strategy_may_replace_the_model_of_the_checkpoint(tmp_path):
     class Returning(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
@@ -99,7 +97,6 @@ def test_a_strategy_may_replace_the_model_of_the_checkpoint(tmp_path):
     assert read_checkpoint("", path, "book")["progress"]["round"] == 3
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_new_wrapper", [False, True])
 def test_a_restart_whose_model_is_saved_raises_nothing(is_new_wrapper, tmp_path):
     class Returning(FedAvg):

@@ -49,7 +49,6 @@ def restart_in_round_4(how, secret=0.0, **options):
 @pytest.mark.parametrize("evaluates", [False, True])
 @pytest.mark.parametrize("over_grid", [False, True])
 @pytest.mark.parametrize("how", ["checkpoint", "new weights"])
-@pytest.mark.quick_cases("checkpoint-False-False")
 def test_the_abandoned_rounds_leave_no_trace(how, over_grid, evaluates):
     options = {"fraction_evaluate": float(evaluates)}
     first, second = (
@@ -65,7 +64,6 @@ def test_the_abandoned_rounds_leave_no_trace(how, over_grid, evaluates):
     assert np.array_equal(*(second.received[r, 0]["frozen"] for r in (3, 4)))
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("stop", [3, 4, 5])
 @pytest.mark.parametrize("how", ["checkpoint", "new weights"])
 def test_a_client_that_is_sampled_later_restarts_too(how, stop, tmp_path):
@@ -75,7 +73,6 @@ def test_a_client_that_is_sampled_later_restarts_too(how, stop, tmp_path):
     assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[4], [6]]
 
 
-@pytest.mark.ci
 def test_a_stateful_method_keeps_its_state():
     assert (
         not restart_in_round_4("checkpoint")
@@ -134,9 +131,6 @@ ORDINARY = {
 
 
 @pytest.mark.parametrize("name", ORDINARY)
-@pytest.mark.quick_cases(
-    "unrelated models in turns", "sites load a file", "data in turns, which return"
-)
 def test_an_ordinary_run_keeps_its_residuals(name):
     run = ORDINARY[name]().run(6)
     assert not any(map(restarts, run.requests.values()))
@@ -162,7 +156,6 @@ def discard_round_3(secret=0.0, **options):
 
 
 @pytest.mark.parametrize("how", ["strategy", "grid", "resumed"])
-@pytest.mark.quick_cases("strategy")
 def test_a_discarded_round_does_not_arrive_later(how, tmp_path):
     run, path = discard_round_3(5.0), None
     if how == "resumed":
@@ -179,7 +172,6 @@ def test_a_discarded_round_costs_only_its_own_clients_their_residuals():
 
 
 @pytest.mark.parametrize("uplink", ["topk(fraction=0.1)", "w: topk(k=99); *: auto"])
-@pytest.mark.quick_cases("topk(fraction=0.1)")
 def test_a_written_uplink_keeps_the_residual_of_a_discarded_round(uplink):
     assert not discard_round_3().run(4, uplink=uplink).list_rounds(restarts)
 
@@ -220,7 +212,6 @@ def test_two_exchanges_within_a_round_lose_no_residual(names_rounds):
     assert not any(map(restarts, requests))
 
 
-@pytest.mark.ci
 def test_a_version_of_fedbuff_that_equals_the_last_loses_no_residual():
     run = Federation()
     inner = FedBuff(2, 2, server_learning_rate=0.0, fraction_evaluate=0.0)
@@ -271,26 +262,22 @@ def test_each_trial_of_a_sweep_starts_without_a_residual_or_a_warning():
     assert not warnings
 
 
-@pytest.mark.ci
 def test_one_restart_may_follow_another():
     sweep = Sweep(FIRST, draw(2))
     assert not sweep.delivers_residual(draw(3))
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("models", [[FIRST], [FIRST, SECOND, FIRST]])
 def test_the_same_model_again_keeps_the_residual(models):
     assert Sweep(*models).delivers_residual(FIRST)
 
 
-@pytest.mark.ci
 def test_an_evaluation_of_an_earlier_model_keeps_the_residual():
     sweep = Sweep(FIRST, SECOND)
     sweep.send(FIRST, 0.0, "evaluate")
     assert sweep.delivers_residual(THIRD)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("fault", [Fault(request=()), Fault(reply=())])
 def test_a_lost_message_does_not_bring_the_residual_back(fault):
     sweep = Sweep(FIRST, SECOND)

@@ -79,21 +79,18 @@ CONVERSIONS = {
 
 @pytest.mark.parametrize("back_to", [0, 1])
 @pytest.mark.parametrize("name", CONVERSIONS)
-@pytest.mark.quick_cases("float16-1", "new head-0")
 def test_a_converted_checkpoint_is_noticed(name, back_to):
     run = retrain(CONVERSIONS[name], back_to=back_to).run(5)
     assert run.list_rounds(restarts) == [4]
     assert measure_trace(run) < 1e-4
 
 
-@pytest.mark.ci
 def test_a_converted_checkpoint_is_noticed_after_a_resume(tmp_path):
     path = tmp_path / "run.ckpt"
     run = retrain(round_to_half).run(3, checkpoint=path)
     assert run.run(4, resume=path).list_rounds(restarts) == [4]
 
 
-@pytest.mark.ci
 def test_a_new_head_is_noticed_after_steps_that_float16_cannot_resolve():
     run = retrain(CONVERSIONS["new head"], rate=2e-5).run(4)
     assert run.list_rounds(restarts) == [4]
@@ -111,13 +108,11 @@ COARSE = (1.0 + abs(draw(0)) % 1.0).astype(np.float16).astype(np.float32)
         pytest.param(lambda r: 6e-4 * (r % 2) + 1e-5 * draw(r), id="to and fro"),
     ],
 )
-@pytest.mark.quick_cases("to and fro")
 def test_steps_that_float16_cannot_resolve_cause_no_restart(path):
     run = Federation({"w": COARSE}, edit=lambda m, r, c: {"w": COARSE + path(r)})
     assert not run.run(6).list_rounds(restarts)
 
 
-@pytest.mark.ci
 def test_an_exact_return_is_noticed_among_models_that_are_equal_in_float16():
     def edit(model, round_, _):
         return {"w": COARSE + 2e-5 * (2 if round_ == 5 else round_)}
@@ -125,13 +120,11 @@ def test_an_exact_return_is_noticed_among_models_that_are_equal_in_float16():
     assert Federation({"w": COARSE}, edit=edit).run(6).list_rounds(restarts) == [5]
 
 
-@pytest.mark.ci
 def test_rounding_the_current_model_causes_no_restart():
     run = retrain(round_to_half, back_to=3).run(5)
     assert not run.list_rounds(restarts)
 
 
-@pytest.mark.ci
 def test_fixed_heads_that_return_in_turns_cause_no_restart():
     def edit(model, round_, client):
         return model | {"head": draw(5)[:9] + 0.1 * draw(client)[:9]}
@@ -141,7 +134,6 @@ def test_fixed_heads_that_return_in_turns_cause_no_restart():
     assert not any(map(restarts, run.run(5).requests.values()))
 
 
-@pytest.mark.ci
 def test_without_the_call_an_unknown_model_keeps_a_trace():
     run = retrain(perturb).run(4)
     assert not run.list_rounds(restarts)
@@ -160,7 +152,6 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.quick_cases("default", "ef21")
 def test_a_declared_restart_leaves_no_trace(name):
     run = retrain(perturb, declares=True).run(5, **SETTINGS[name])
     assert measure_trace(run) < 1e-4
@@ -189,7 +180,6 @@ def retrain_with_warm_starts(secret, rounds, feedback):
 
 @pytest.mark.parametrize("rounds", [(3,), (2, 3)], ids=["once", "twice"])
 @pytest.mark.parametrize("feedback", ["plain", "ef", "ef21"])
-@pytest.mark.quick_cases("plain-once", "ef-twice")
 def test_no_warm_start_survives_a_restart(feedback, rounds):
     first, second = (retrain_with_warm_starts(x, rounds, feedback) for x in (1, 2))
     assert np.array_equal(first, second)
@@ -229,14 +219,12 @@ def test_a_restart_reaches_every_grid_of_a_strategy():
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
-@pytest.mark.quick_cases("ef")
 def test_a_loop_declares_a_restart_on_its_grid(feedback):
     run = retrain(perturb, declares=True).run(5, over_grid=True, feedback=feedback)
     assert measure_trace(run) < 1e-4
     assert begins_anew(run, 4, 1)
 
 
-@pytest.mark.ci
 def test_a_grid_restarts_before_the_first_model_of_a_resumed_loop(tmp_path):
     path, run = tmp_path / "run.ckpt", Federation()
     run.run(2, over_grid=True, checkpoint=path).wrapper.save(record_of(**run.models[2]))
@@ -247,7 +235,6 @@ def test_a_grid_restarts_before_the_first_model_of_a_resumed_loop(tmp_path):
 
 
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
-@pytest.mark.quick_cases("ef")
 def test_a_legacy_strategy_declares_a_restart(feedback):
     app = retrain(perturb)
 
@@ -275,7 +262,6 @@ def test_a_legacy_strategy_declares_a_restart(feedback):
     assert measure_trace(app) < 1e-4
 
 
-@pytest.mark.ci
 def test_a_restart_under_secure_aggregation_sends_the_model_whole():
     app, received = retrain(perturb), {}
 
@@ -302,14 +288,12 @@ def test_a_restart_under_secure_aggregation_sends_the_model_whole():
     assert not begins_anew(app, 5, 0)
 
 
-@pytest.mark.ci
 def test_a_model_that_was_only_evaluated_leaves_no_trace():
     options = {"fraction_evaluate": 1.0}
     run = retrain(dict, in_round=2, back_to=0, declares=True, options=options).run(2)
     assert begins_anew(run, 2, 0)
 
 
-@pytest.mark.ci
 def test_a_new_client_replays_no_abandoned_model():
     run = retrain(perturb, in_round=2, back_to=0, declares=True, num_clients=21)
     run.sample = lambda round_: range(19 + round_)
@@ -317,7 +301,6 @@ def test_a_new_client_replays_no_abandoned_model():
     assert begins_anew(run.run(2, replays=True), 2, 20)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("feedback", ["ef", "ef21"])
 @pytest.mark.parametrize("stop", [4, 5])
 def test_an_absent_client_restarts_after_a_resume(stop, feedback, tmp_path):
@@ -332,7 +315,6 @@ def test_an_absent_client_restarts_after_a_resume(stop, feedback, tmp_path):
         assert [run.list_rounds(restarts, client) for client in (0, 1)] == [[4], [6]]
 
 
-@pytest.mark.ci
 def test_each_cluster_restarts_once():
     own = [{"w": draw(0)}, {"w": draw(1)}]
 
@@ -363,7 +345,6 @@ def test_the_checkpoint_has_a_restart_from_the_middle_of_a_round(tmp_path):
     assert [row["num_replies"] for row in run.ledger.rounds()] == [2] * 4
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_new_wrapper", [False, True])
 def test_a_restart_may_precede_a_resume(is_new_wrapper, tmp_path):
     path, run = tmp_path / "run.ckpt", Federation()
@@ -377,7 +358,6 @@ def test_a_restart_may_precede_a_resume(is_new_wrapper, tmp_path):
     assert run.list_rounds(restarts) == [3]
 
 
-@pytest.mark.ci
 def test_a_restart_before_a_new_run_changes_nothing():
     run = Federation()
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), seed=0)
@@ -387,7 +367,6 @@ def test_a_restart_before_a_new_run_changes_nothing():
 
 
 @pytest.mark.parametrize("first_period", [1, 0])
-@pytest.mark.quick_cases("0")
 def test_a_restart_drops_averaged_and_local_moments(first_period):
     kinds = {}
 
@@ -469,7 +448,6 @@ def mark(model):
         pytest.param(mark, True, id="declared"),
     ],
 )
-@pytest.mark.quick_cases("new name")
 def test_recovery_does_not_return_to_an_abandoned_model(new, declares):
     found, expected = refuse_new_weights(new, declares=declares), new({"w": draw(0)})
     assert found.keys() == expected.keys()

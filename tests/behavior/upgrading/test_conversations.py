@@ -9,7 +9,6 @@ from tests.conversations.trainings import TRAININGS
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.quick_cases("importance", "consensus-compressed")
 def test_messages_match_the_golden_hashes(name: str) -> None:
     assert summary(record_transcript(TRAININGS[name])) == read().get(name), (
         f"the messages of the run {name!r} have changed. "

@@ -20,8 +20,6 @@ from tests.support.small_runs import (
     train,
 )
 
-pytestmark = pytest.mark.ci
-
 UPLINK = "*: topk(fraction=0.5)"
 
 
@@ -64,7 +62,6 @@ def test_a_run_resumes_with_pending_updates_in_an_older_format(
     assert np.linalg.norm(result.arrays["w"].numpy() - before) > 0.1
 
 
-@pytest.mark.slow
 def test_neighbours_restart_from_their_public_copies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,7 +89,6 @@ def test_neighbours_restart_from_their_public_copies(
     assert mixed == [NUM_NODES] * 6
 
 
-@pytest.mark.slow
 def test_a_client_that_has_missed_models_gets_a_full_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,8 +6,6 @@ import pytest
 
 from benchmarks import accuracy
 
-pytestmark = pytest.mark.slow
-
 
 def test_lossless_compression_trains_on_the_same_clients_as_plain_flower() -> None:
     task = replace(accuracy.TASKS["lr_decay"], num_rounds=4)

@@ -7,8 +7,6 @@ import pytest
 from benchmarks import aggregation
 from benchmarks.aggregation import Row
 
-pytestmark = pytest.mark.ci
-
 TOPK = "topk(fraction=0.01)"
 
 
@@ -16,7 +14,6 @@ def row(read_and_add_ms: float, add_ms: float, peak: float, text: str = TOPK) ->
     return Row(text, 30.0, add_ms, read_and_add_ms, 150.0, peak, 9.0)
 
 
-@pytest.mark.slow
 def test_times_and_memory_are_measured() -> None:
     (found,) = aggregation.measure([TOPK], turns=1)
     assert 0 < min(found.add_ms, found.read_ms) < found.both_ms

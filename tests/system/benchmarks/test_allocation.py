@@ -6,10 +6,7 @@ import torch
 from benchmarks import allocation
 from benchmarks.tasks import real_models
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_no_fixed_setting_beats_the_budget_on_digits(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -17,7 +14,6 @@ def test_no_fixed_setting_beats_the_budget_on_digits(
     assert "Budget:" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_updates_omit_lossless_arrays() -> None:
     assert real_models.available("digits-cnn") == ["digits-cnn"]
     update = real_models.real_update("digits-cnn", seed=1)

@@ -10,10 +10,7 @@ from benchmarks.client_time import ClientTime
 from fl_lowrank.clients.device_codec import DeviceCodec
 from simulations import client_app
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_the_mods_time_is_told_from_that_of_training(monkeypatch) -> None:
     """On this clock, a training takes ten seconds, and an encoding one."""
     calls = Counter()

@@ -4,8 +4,6 @@ import pytest
 
 from benchmarks import clipping
 
-pytestmark = pytest.mark.ci
-
 
 def test_lag_is_interpolated_between_rounds() -> None:
     plain, found = (
@@ -15,7 +13,6 @@ def test_lag_is_interpolated_between_rounds() -> None:
     assert clipping.count_rounds_behind(found, plain) == 1.5
 
 
-@pytest.mark.slow
 def test_plain_and_compressed_runs_draw_the_same_noise() -> None:
     plain, found = (clipping.train("privacy", x, 0, 2) for x in (None, "precise"))
     assert found.losses == pytest.approx(plain.losses, rel=1e-3)

@@ -9,8 +9,6 @@ from benchmarks import accuracy, fragments
 from benchmarks.tasks.fleet_tasks import TASKS
 from simulations.data.plays import text_dataset
 
-pytestmark = pytest.mark.ci
-
 needs_plays = pytest.mark.skipif(
     text_dataset() != "shakespeare", reason="needs Tiny Shakespeare"
 )

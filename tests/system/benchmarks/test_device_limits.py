@@ -8,7 +8,6 @@ from benchmarks import device_limits, metered
 from benchmarks.device_limits import Figures, Run
 
 
-@pytest.mark.ci
 def test_the_table_pairs_stored_runs_by_seed(tmp_path, capsys):
     runs = {
         Run("mlp", 10, 40, 1): Figures(0, 0, mean_up=4000, mean_down=8000),
@@ -25,14 +24,12 @@ def test_the_table_pairs_stored_runs_by_seed(tmp_path, capsys):
     assert f"| 1/4 | {cells} |" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_limited_run_fills_its_limits_and_learns_the_limited_classes():
     found = device_limits.measure(Run("mlp", 10, 3, 0, True, 3000, 4000))
     assert 2000 < found.largest_up <= 3000 < found.largest_down <= 4000
     assert found.limited_accuracy > 20
 
 
-@pytest.mark.slow(minutes=2)
 @pytest.mark.timeout(1800)
 def test_the_overhead_with_tls_has_the_magnitude_that_the_manual_states(tmp_path):
     found = metered.measure(tmp_path, idle_seconds=30, num_exchanges=2)

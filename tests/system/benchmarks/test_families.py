@@ -9,7 +9,6 @@ from benchmarks import families
 from benchmarks.federation import build_mlp
 
 
-@pytest.mark.ci
 def test_table_has_a_row_for_each_uplink(monkeypatch, capsys):
     task, uplinks = families.TASKS["sampled-adam"]
     uplinks = uplinks | families.TASKS["sites"][1]

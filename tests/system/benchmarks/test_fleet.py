@@ -8,10 +8,7 @@ import pytest
 from benchmarks.fleet import ROOT, TIMED_FLEETS, VARIANTS, Fleet, main, measure
 from benchmarks.tools.server_load import SampledFleet, measure_load
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_a_byte_limit_trades_storage_for_the_traffic_of_returning_devices() -> None:
     fleet = Fleet(2, 10, 14, disconnect=True)
     default, limited = (measure(fleet, VARIANTS[n]) for n in ("default", "byte-limit"))
@@ -20,7 +17,6 @@ def test_a_byte_limit_trades_storage_for_the_traffic_of_returning_devices() -> N
     assert limited.bytes_down < default.bytes_down
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not os.environ.get("FL_LOWRANK_DATA"), reason="needs Fashion-MNIST")
 def test_the_load_of_paired_runs_has_their_bytes_and_the_stored_references():
     fleet, model_bytes = SampledFleet(2, 6, (16,), 3), 4 * (785 * 16 + 17 * 10)
@@ -32,7 +28,6 @@ def test_the_load_of_paired_runs_has_their_bytes_and_the_stored_references():
     assert own.accuracy == pytest.approx(plain.accuracy, abs=1.0)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not os.environ.get("FL_LOWRANK_DATA"), reason="needs Fashion-MNIST")
 def test_an_earlier_release_gets_a_row(monkeypatch, capsys):
     commit = "f62a3f5"

@@ -11,8 +11,6 @@ from benchmarks import large_rounds
 from benchmarks.tools.process_monitor import ProcessMonitor
 from tests.support.platforms import posix_only
 
-pytestmark = pytest.mark.ci
-
 
 def test_the_monitor_counts_only_its_interval() -> None:
     def wait_for_sample() -> None:
@@ -56,7 +54,6 @@ def save_small_model(folder: Path) -> int:
 
 
 @posix_only("the clients' processes are forks")
-@pytest.mark.slow(minutes=2)
 @pytest.mark.timeout(1800)
 def test_each_round_has_its_own_bytes_and_times(tmp_path: Path) -> None:
     size = save_small_model(tmp_path / "model")

@@ -9,8 +9,6 @@ from benchmarks.manual.fine_tuning import PLAIN_LINKS
 from benchmarks.manual.large_training import EMBEDDING
 from benchmarks.tasks.large_tasks import TASKS
 
-pytestmark = pytest.mark.ci
-
 
 def test_a_run_counts_first_and_later_rounds_apart(monkeypatch):
     short = replace(TASKS[EMBEDDING], num_samples=3000, num_rounds=3, local_steps=1)

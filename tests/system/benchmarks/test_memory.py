@@ -8,8 +8,6 @@ from rich.console import Console
 from benchmarks import memory
 from benchmarks.memory import Simulated
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.fixture(autouse=True)
 def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
@@ -19,7 +17,6 @@ def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.slow
 def test_each_storage_backend_is_measured(folder: Path) -> None:
     found = memory.measure(folder, num_images=8, turns=1)
     assert list(found) == ["without the mod", *memory.TARGETS]
@@ -49,7 +46,6 @@ def test_a_missed_target_is_named(
     assert [fault.partition(" times the")[0] for fault in faults] == missed
 
 
-@pytest.mark.slow
 def test_many_clients_are_simulated_with_files(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -4,10 +4,7 @@ import pytest
 
 from benchmarks import noise, optimizers
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_plain_and_compressed_runs_draw_the_same_noise(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -4,10 +4,7 @@ import pytest
 
 from benchmarks import optimizers
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_lossless_run_equals_the_plain_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -33,7 +33,6 @@ def test_the_goal_limits_the_loss_and_the_bytes(task, score, size, is_met, tmp_p
     assert precise.meets_goal(results, task) == is_met
 
 
-@pytest.mark.ci
 def test_the_codebook_learns():
     task = replace(sensitive_tasks.TASKS["codebook"], evaluated_rounds=1)
     first, later = (

@@ -7,8 +7,6 @@ from torch import nn
 from benchmarks import pretrained
 from benchmarks.tasks.pretrained_models import Samples, SquareAdapter, Task
 
-pytestmark = pytest.mark.ci
-
 
 def test_rounds_behind_are_interpolated_from_the_plain_run() -> None:
     plain = [2.0, 1.0, 1.5, 0.5]
@@ -40,7 +38,6 @@ def test_the_mean_of_square_adapters_is_the_mean_of_their_changes() -> None:
     torch.testing.assert_close(outputs[3], x @ (left[:, :3] * values[:3] @ right[:3]).T)
 
 
-@pytest.mark.slow
 def test_training_works_with_downlink_moments_and_segments() -> None:
     torch.manual_seed(0)
     x = torch.randn(120, 8)

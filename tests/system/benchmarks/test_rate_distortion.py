@@ -10,8 +10,6 @@ from benchmarks.rate_distortion import Point
 from benchmarks.tasks.updates import flattened, gaussian, real_update, student
 from fl_lowrank.compressors import COMPRESSORS
 
-pytestmark = pytest.mark.ci
-
 
 def test_no_target_is_missed() -> None:
     for name, draw in (("gaussian", gaussian), ("student", student)):
@@ -58,7 +56,6 @@ def test_all_settings_can_be_parsed() -> None:
     assert set(rate_distortion.SETTINGS) & set(COMPRESSORS)
 
 
-@pytest.mark.slow
 def test_tables_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
     code = rate_distortion.main(["--methods", "ecsq", "f16", "--size", "50000"])
     printed = capsys.readouterr().out
@@ -69,7 +66,6 @@ def test_tables_are_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert "missed: gaussian: NMSE 0.02" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_real_update_is_finite_and_has_convolutional_layers() -> None:
     update = real_update()
     assert all(bool(t.isfinite().all()) and bool(t.any()) for t in update.values())

@@ -4,10 +4,7 @@ import pytest
 
 from benchmarks import scale
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_the_loopback_engine_measures_both_ratios() -> None:
     plain, compressed = (
         scale.measure_on_loopback(200, variant, 2, 6)

@@ -6,10 +6,7 @@ import pytest
 
 from benchmarks import sizes
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_no_target_of_the_vector_is_missed() -> None:
     rows = list(sizes.vector_rows(repeats=1))
     with_target = [row for row in rows if row.target_bytes is not None]
@@ -31,7 +28,6 @@ def test_no_target_of_the_matrix_is_missed() -> None:
     assert warm < 1.05 * rsvd < cold
 
 
-@pytest.mark.slow
 def test_no_target_of_coded_factors_is_missed() -> None:
     """Full size, but without warm starts, which would need ten rounds."""
     x = sizes.harmonic_matrix()

@@ -7,10 +7,7 @@ import pytest
 
 from benchmarks import sketch
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_sixteen_clients_of_a_million_entries_are_summed_exactly() -> None:
     """Each sends its top 1%, with correlation 0.5; the previous round sets the size."""
     row = sketch.measure(0.5, repeats=1)
@@ -26,7 +23,6 @@ def test_sixteen_clients_of_a_million_entries_are_summed_exactly() -> None:
     assert row.sum_plain_bytes < row.sum_bytes < 0.65 * row.all_plain_bytes
 
 
-@pytest.mark.slow
 def test_too_few_cells_cause_a_reported_decoding_failure() -> None:
     ratios = (1.0, 1.2, 1.3)
     tried = list(sketch.attempts(0.5, 100_000, 16, ratios=ratios))

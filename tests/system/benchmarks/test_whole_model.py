@@ -6,8 +6,6 @@ from benchmarks import whole_model
 from benchmarks.tasks.large_models import Pretrained, Synthetic, parse_model
 from fl_lowrank.model.shards import SHARD_BYTES_VARIABLE
 
-pytestmark = pytest.mark.ci
-
 
 def test_models_are_named_by_size_or_by_name() -> None:
     assert parse_model("openai-community/gpt2") == Pretrained("openai-community/gpt2")
@@ -15,7 +13,6 @@ def test_models_are_named_by_size_or_by_name() -> None:
     assert Synthetic(125.0).shapes["blocks.16.up.weight"] == (3072, 768)
 
 
-@pytest.mark.slow
 def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("resource", reason="Windows has no resource limits")
     monkeypatch.setenv(SHARD_BYTES_VARIABLE, "1000000")
@@ -27,7 +24,6 @@ def test_run_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     assert min(found.server_bytes, found.client_bytes) > size
 
 
-@pytest.mark.slow
 def test_threads_are_timed_with_the_default_uplink() -> None:
     table = whole_model.measure_threads(Synthetic(0.1), whole_model.Setup.uplink, 1)
     assert list(table.columns[0].cells) == ["encoding", "decoding"]

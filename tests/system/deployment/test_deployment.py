@@ -30,7 +30,6 @@ DIGITS_MODULES = (
 )
 
 
-@pytest.mark.slow(minutes=2)
 def test_a_run_without_tls_survives_killed_nodes(tmp_path: Path) -> None:
     federation = Federation(tmp_path, NUM_NODES)
     rounds = {"num-rounds": 4, "evaluate-every": 4}
@@ -40,7 +39,6 @@ def test_a_run_without_tls_survives_killed_nodes(tmp_path: Path) -> None:
     assert len(set(returning.ids())) == 2  # the same client has a new node ID
 
 
-@pytest.mark.slow(minutes=2)
 def test_a_run_with_tls_and_authentication_survives_killed_nodes(
     tmp_path: Path,
 ) -> None:
@@ -69,7 +67,6 @@ def test_a_run_with_tls_and_authentication_survives_killed_nodes(
     assert "Failed to activate SuperNode" in returning.log_path.read_text("utf-8")
 
 
-@pytest.mark.slow(minutes=2)
 def test_fedbuff_does_not_wait_for_slow_or_dead_nodes(tmp_path: Path) -> None:
     """One node is killed and one straggles; the third keeps updating the model."""
     app, federation = make_app(tmp_path / "app"), Federation(tmp_path, 3)
@@ -101,7 +98,6 @@ def test_fedbuff_does_not_wait_for_slow_or_dead_nodes(tmp_path: Path) -> None:
     assert members.keys() == {fast.key, slow.key}  # the straggler's update was used
 
 
-@pytest.mark.slow(minutes=2)
 def test_deployed_decentralized_training_matches_one_process(tmp_path: Path) -> None:
     text = (
         "--train-samples 240 --batch-size 8 --device cpu --model logistic "

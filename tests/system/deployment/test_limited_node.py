@@ -10,7 +10,6 @@ from tests.deployment.node import wait_for
 from tests.support.sources import ROOT
 
 
-@pytest.mark.slow(minutes=3)
 @pytest.mark.timeout(1800)
 def test_one_of_two_nodes_is_limited_by_its_node_config(tmp_path: Path) -> None:
     app = bundle_app(tmp_path / "app", ROOT / "tests/deployment/limited_app.py")
@@ -26,7 +25,6 @@ def test_one_of_two_nodes_is_limited_by_its_node_config(tmp_path: Path) -> None:
     assert "CompressionMod: round 3: sent" in limited.log_path.read_text("utf-8")
 
 
-@pytest.mark.slow(minutes=5)
 @pytest.mark.timeout(1800)
 def test_an_excluded_node_returns_with_the_advised_limits(tmp_path: Path) -> None:
     app = bundle_app(tmp_path / "app", ROOT / "tests/deployment/excluded_app.py")

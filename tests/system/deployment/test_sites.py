@@ -8,7 +8,7 @@ from simulations.config import Settings
 from simulations.runner.app_folder import write_app
 from tests.deployment.federation import Federation
 
-pytestmark = [pytest.mark.slow(minutes=2), pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 
 @pytest.mark.parametrize(("initial_model", "num_nodes"), [("seed", 2), ("sent", 3)])

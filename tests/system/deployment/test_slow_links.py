@@ -15,7 +15,6 @@ from tests.support.sources import ROOT
 MBIT = 0.5
 
 
-@pytest.mark.slow(minutes=3)
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     "link", [Link(mbit_up=MBIT), Link(mbit_down=MBIT)], ids=["uplink", "downlink"]
@@ -32,7 +31,6 @@ def test_a_round_completes_on_a_slow_link_with_tls(link: Link, tmp_path: Path) -
     assert min(traffic.up, traffic.down) > 5_000_000
 
 
-@pytest.mark.slow(minutes=3)
 @pytest.mark.timeout(1800)
 def test_a_client_whose_first_round_exceeds_the_timeout_catches_up(
     tmp_path: Path,

@@ -23,7 +23,6 @@ def check_estimate(case: Case, found: Exchange) -> None:
         assert estimate - payload == overhead, (case, direction)
 
 
-@pytest.mark.slow(minutes=2)
 def test_the_ledger_estimates_socket_traffic_for_few_and_many_arrays(
     tmp_path: Path,
 ) -> None:

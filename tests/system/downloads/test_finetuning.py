@@ -15,7 +15,6 @@ from flwr.serverapp.strategy import Result
 from fl_lowrank.strategies import Compressed
 from tests.support.examples import FOLDER, run
 
-pytestmark = pytest.mark.slow
 REASON = "needs transformers and peft: pip install '.[finetuning]'"
 CHAT = (
     "{% for m in messages %}Q:{{ m.content }}{% endfor %}"

@@ -8,7 +8,7 @@ from benchmarks.manual.first_messages import measure
 from fl_lowrank.downlink.target import Target
 from simulations.data.dataset import data_folder
 
-pytestmark = [pytest.mark.slow, pytest.mark.network]
+pytestmark = pytest.mark.network
 
 
 @pytest.mark.skipif(not data_folder(), reason="needs CIFAR-10")

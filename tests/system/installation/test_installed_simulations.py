@@ -65,7 +65,6 @@ print(short.__name__)
     assert name == "fl_lowrank.simulations.main\n"
 
 
-@pytest.mark.ci
 def test_without_the_extra_one_line_names_the_wheel(strangers_python, wheel):
     """With ``-S``, Python sees only the wheel; ``--help`` needs no dependency."""
     (site,) = strangers_python.parents[1].glob("lib/*/site-packages")
@@ -75,7 +74,6 @@ def test_without_the_extra_one_line_names_the_wheel(strangers_python, wheel):
     assert line.endswith(f'run pip install "{wheel}[simulations]"')
 
 
-@pytest.mark.ci
 def test_a_vendored_copy_has_no_simulations(strangers_python):
     Path("app").mkdir()
     Path("app/pyproject.toml").touch()
@@ -87,7 +85,6 @@ def test_a_vendored_copy_has_no_simulations(strangers_python):
     assert "has no simulations: run pip install" in text
 
 
-@pytest.mark.slow(minutes=1)
 def test_the_wheel_simulates_a_users_files_on_ray(strangers_python):
     simulate(strangers_python, f"{TASK} --num-rounds 2")
     _, _, accuracy = read_accuracies()
@@ -99,7 +96,6 @@ def test_the_wheel_simulates_a_users_files_on_ray(strangers_python):
         assert np.mean(predicted == data["y_test"]) == pytest.approx(accuracy)
 
 
-@pytest.mark.slow(minutes=1)
 def test_parallel_runs_resume_and_are_reported(strangers_python):
     flags = f"{TASK} --engine loopback --num-jobs 2 --num-rounds 2"
     flags += " --uplink identity() --uplink auto"
@@ -111,7 +107,6 @@ def test_parallel_runs_resume_and_are_reported(strangers_python):
     assert len(Path("runs/run/summary.csv").read_text().splitlines()) == 3
 
 
-@pytest.mark.slow(minutes=1)
 def test_a_run_with_a_compressor_of_the_current_folder_resumes(strangers_python):
     Path("datasets.py").unlink()  # --import puts its module's folder on PYTHONPATH
     Path("mine.py").write_text(
@@ -127,14 +122,12 @@ def test_a_run_with_a_compressor_of_the_current_folder_resumes(strangers_python)
     assert read_accuracies()[:-1] == before
 
 
-@pytest.mark.slow
 def test_the_wheel_has_the_stored_results_of_the_papers(strangers_python):
     in_clone = execute(sys.executable, "-m", "simulations", "papers", cwd=REPOSITORY)
     assert "±" in in_clone
     assert simulate(strangers_python, "papers") == in_clone
 
 
-@pytest.mark.slow(minutes=1)
 def test_the_written_app_runs_as_printed(strangers_python, tmp_path, monkeypatch):
     text = simulate(strangers_python, f"{TASK} --num-rounds 2 --write-app app")
     line = next(line for line in text.splitlines() if "num-supernodes" in line)
@@ -146,7 +139,6 @@ def test_the_written_app_runs_as_printed(strangers_python, tmp_path, monkeypatch
     assert read_accuracies()[2] > 0.8
 
 
-@pytest.mark.slow(minutes=1)
 @pytest.mark.skipif(not (REPOSITORY / ".git").exists(), reason="needs git's history")
 def test_the_last_commit_installs_from_a_git_url(tmp_path):
     url = REPOSITORY.as_uri().replace(":///", "://localhost/")  # pip 23 needs a host

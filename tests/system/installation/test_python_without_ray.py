@@ -12,7 +12,7 @@ from uv import find_uv_bin
 from tests.support.compared_folders import write_app
 from tests.support.sources import ROOT
 
-pytestmark = [pytest.mark.slow(minutes=3), pytest.mark.network]
+pytestmark = pytest.mark.network
 
 
 def install_wheel(wheel: Path, folder: Path) -> Path:

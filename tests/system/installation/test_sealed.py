@@ -29,12 +29,9 @@ def can_unshare() -> bool:
     return subprocess.run(command, capture_output=True, check=False).returncode == 0
 
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not can_unshare(), reason="needs root, and the right to unshare"
-    ),
-]
+pytestmark = pytest.mark.skipif(
+    not can_unshare(), reason="needs root, and the right to unshare"
+)
 
 DATA = "/app/data"  # the volume in the Dockerfile
 USER = "12345"  # has no name and no home

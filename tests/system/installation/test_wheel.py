@@ -18,8 +18,6 @@ from simulations.runner.superlink import CONNECTION, LocalSuperLink
 from tests.other_flower import ROOT
 from tests.support.compared_folders import read_files, write_app
 
-pytestmark = pytest.mark.ci
-
 USER_APP = {
     "pyproject.toml": """
         [build-system]

@@ -22,7 +22,6 @@ PAGE = ROOT / "docs" / "how-to" / "pytorch.md"
 SHAPES = {"conv": (8, 3, 3, 3), "bias": (8,), "wide": (40, 90), "scalar": ()}
 TOPK = "topk(fraction=0.05) >> natural()"
 #: Starting a process group takes several seconds.
-pytestmark = pytest.mark.slow
 Steps = list[dict[str, Tensor]]
 
 

@@ -18,7 +18,6 @@ from fl_lowrank.research.ddp_comm_hooks import CompressionState, compression_hoo
 from tests.support.ddp_processes import COUNT, Processes
 
 #: Starting a process group takes several seconds.
-pytestmark = pytest.mark.ci
 HEADS, SHAPE = 3, (40, 50)
 TOPK = "topk(fraction=0.05)"
 UNUSED = {"find_unused_parameters": True}
@@ -102,7 +101,6 @@ def measure_lost_gradients(
     return lost - torch.stack(list(state.state_dict()["mean"]["memory"].values()))
 
 
-@pytest.mark.ci_sample(1)
 @pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}], ids=str)
 @pytest.mark.parametrize("accumulation", ["", "no_sync", "synchronized"])
 def test_no_gradient_of_an_idle_parameter_is_lost(

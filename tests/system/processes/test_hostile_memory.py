@@ -38,7 +38,6 @@ from tests.support.processes import limit_memory
 
 resource = pytest.importorskip("resource", reason="Windows has no resource limits")
 
-pytestmark = pytest.mark.slow
 
 #: A message, and the layout that the receiver expects.
 Job = tuple[bytes, TensorLayout]

@@ -4,8 +4,6 @@ import sys
 import time
 import uuid
 
-import pytest
-
 from simulations.runner.processes import (
     MARK,
     has_process,
@@ -23,7 +21,6 @@ time.sleep(60)
 """
 
 
-@pytest.mark.slow
 def test_all_marked_processes_are_found_and_stopped() -> None:
     mark = uuid.uuid4().hex
     parent = subprocess.Popen(

@@ -7,8 +7,6 @@ import pytest
 
 from tests.support.sources import ROOT
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     ("module", "summary"),

@@ -6,14 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.other_flower import ROOT
 
-pytestmark = pytest.mark.ci
 
-
-@pytest.mark.slow
 def test_ten_rounds_on_ray_deviate_by_at_most_a_millionth(tmp_path: Path) -> None:
     out = tmp_path / "measured.json"
     environment = {

@@ -20,7 +20,6 @@ def _chosen() -> Iterator[None]:
     torch.set_default_dtype(torch.float32)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_chosen")
 @pytest.mark.parametrize("name", read())
 def test_no_message_depends_on_defaults(name: str) -> None:

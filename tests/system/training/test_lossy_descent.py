@@ -7,7 +7,6 @@ and with one kind of fault at a time. Here the faults affect real messages toget
 from pathlib import Path
 
 import numpy as np
-import pytest
 import torch
 from flwr.app import (
     Array,
@@ -27,8 +26,6 @@ from fl_lowrank.tools.testing import (
 from simulations.papers.convex.quadratics import Problem, heterogeneous_quadratics
 from tests.support.small_runs import Arrays, app_of
 
-pytestmark = pytest.mark.ci
-
 NUM_CLIENTS, NUM_ROUNDS = 10, 300
 
 
@@ -44,7 +41,6 @@ def gradient_app(problem: Problem, folder: Path) -> ClientApp:
     return app_of(step, [mod], n=lambda _: 100)
 
 
-@pytest.mark.slow
 def test_ef21_converges_to_float32_precision_under_faults(tmp_path: Path) -> None:
     """The gradient norm falls to about 1e-7, despite losses and crashes.
 

@@ -42,7 +42,6 @@ def descent(
     return run(setting(name), scenario, rule, num_rounds)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_protocol_reaches_the_minimum_of_quadratics(scenario: str) -> None:
     """With step size 1/L, this takes 388 to 567 rounds."""
@@ -51,7 +50,6 @@ def test_the_protocol_reaches_the_minimum_of_quadratics(scenario: str) -> None:
     assert found.norms[-1] <= 1e-10
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_commit_on_send_converges_only_while_the_state_stays_consistent(
     scenario: str,
@@ -66,7 +64,6 @@ def test_commit_on_send_converges_only_while_the_state_stays_consistent(
         assert found.norms == descent("quadratics", scenario, "protocol").norms
 
 
-@pytest.mark.slow
 def test_saving_after_the_reply_prevents_convergence_under_crashes() -> None:
     """Each crash resets the state of all clients, and most rounds have a crash."""
     scenario = "20% killed after the reply"
@@ -83,7 +80,6 @@ CONSISTENT = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "rule"), CONSISTENT)
 def test_the_servers_sum_matches_the_clients_states(scenario: str, rule: str) -> None:
     """Only commit on send lets faults move the two far apart."""
@@ -140,7 +136,6 @@ def test_a_crash_before_saving_equals_a_lost_request() -> None:
     assert all(norms == [found[0][0]] * 41 for norms in found)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("num_rounds", "code"), [(600, 0), (20, 1)])
 def test_the_command_prints_all_scenarios_and_fails_on_a_missed_target(
     num_rounds: int,
@@ -159,7 +154,6 @@ def test_the_command_prints_all_scenarios_and_fails_on_a_missed_target(
     assert ("FAILED" in out) == ("expected outcome" in err) == bool(code)
 
 
-@pytest.mark.slow
 def test_the_protocol_converges_with_the_step_size_of_the_theorem() -> None:
     """The step size is small, so the test uses fewer, well-conditioned clients."""
     problem = heterogeneous_quadratics(4, 10, condition=2.0)
@@ -170,7 +164,6 @@ def test_the_protocol_converges_with_the_step_size_of_the_theorem() -> None:
 
 
 @needs_data
-@pytest.mark.slow
 def test_only_the_protocol_converges_on_mushrooms_sorted_by_label() -> None:
     """Ten times the command's regularization needs about a tenth of its rounds."""
     problem = mushrooms(l2=0.1)

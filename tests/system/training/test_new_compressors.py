@@ -6,8 +6,6 @@ import pytest
 
 from tests.releases.app import distance, train, train_uncompressed
 
-pytestmark = pytest.mark.ci
-
 #: Each compressor, and a simpler one of the same rate.
 SPECS = {
     "dct_topk(fraction=0.1) >> natural()": "topk(fraction=0.1) >> natural()",
@@ -15,7 +13,6 @@ SPECS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("link", ["uplink", "downlink"])
 def test_training_is_as_accurate_as_with_a_similar_compressor(

@@ -35,8 +35,6 @@ from tests.support.digit_apps import (
 )
 from tests.support.small_runs import partition_of, record_of
 
-pytestmark = pytest.mark.ci
-
 Arrays = Mapping[str, np.ndarray]
 
 

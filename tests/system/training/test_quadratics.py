@@ -102,7 +102,6 @@ def test_logistic_gradient_equals_that_of_autograd() -> None:
     torch.testing.assert_close(found, expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "feedback", "compressor"),
     [
@@ -130,7 +129,6 @@ def test_feedback_converges_linearly_with_the_theoretical_step_size(
     assert min(drops) > 0.5 * max(drops)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", [Plain(), EF()])
 def test_plain_and_ef_stall_at_an_error_floor(
     problem: Problem, feedback: Feedback

@@ -3,8 +3,6 @@
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import pytest
-
 from fl_lowrank.tools.testing import LOST, Fault, Faults, LoopbackGrid
 from simulations.client_app import app as client_app
 from simulations.config import Settings
@@ -50,7 +48,6 @@ def _train(
     return RunFolder(folder).read_rounds()
 
 
-@pytest.mark.slow
 def test_faults_cost_only_the_lost_updates(tmp_path: Path) -> None:
     """Crashes, lost replies and a restart give the loss of a run with idle clients."""
     settings = next(

@@ -46,8 +46,6 @@ from tests.support.digit_apps import (
     with_strategy,
 )
 
-pytestmark = pytest.mark.ci
-
 #: Tolerance for strategies that receive individual updates. Over eight initial models,
 #: they ended 1 to 4 pp below plain Flower, 2.5 pp on average.
 INDIVIDUAL_TOLERANCE = 0.05
@@ -315,7 +313,6 @@ APPS: dict[str, App] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", APPS)
 def test_compression_preserves_accuracy(name: str) -> None:
     check(APPS[name])

@@ -24,11 +24,10 @@ FLOWER_TESTS = (
 )
 
 
-@pytest.mark.slow
 def test_flower_dependent_tests_pass(tmp_path) -> None:
     python = find_newest_python()
     if python is None:
-        pytest.skip("`make slow` makes the environment")
+        pytest.skip("`make system` makes the environment")
     # Do not treat the warnings of unpinned Flower releases as errors.
     options = ["-q", "--show-capture=no", "-p", "no:cacheprovider", "-W", "default"]
     done = subprocess.run(

@@ -31,7 +31,6 @@ assert not any(name.endswith(("clients", "strategies")) for name in sys.modules)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "modules", [["fl_lowrank.legacy"], ["flwr.client", "flwr.server.strategy"]]
 )
@@ -42,6 +41,5 @@ def test_only_the_legacy_names_fail(modules):
     assert all("expected the legacy API in Flower" in error for error in errors)
 
 
-@pytest.mark.slow
 def test_the_package_imports_no_higher_layer():
     subprocess.run([sys.executable, "-c", AS_INSTALLED], cwd=ROOT, check=True)

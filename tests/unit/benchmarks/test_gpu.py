@@ -5,8 +5,6 @@ import torch
 
 from benchmarks import gpu
 
-pytestmark = pytest.mark.ci
-
 
 def test_the_command_fails_without_a_gpu(tmp_path):
     assert gpu.main(["--out", str(tmp_path / "report.md")]) == 1

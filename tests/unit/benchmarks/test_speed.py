@@ -5,8 +5,6 @@ import pytest
 from benchmarks import speed
 from benchmarks.tasks.updates import layer
 
-pytestmark = pytest.mark.ci
-
 
 @pytest.fixture(autouse=True)
 def same_threads(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -184,9 +184,6 @@ def test_the_cache_is_emptied_once_no_tensor_is_left(monkeypatch, spec, fails):
     ],
     ids=repr,
 )
-@pytest.mark.quick_cases(
-    "OutOfMemoryError('CUDA out of memory. Tried to allocate 2 MiB')"
-)
 def test_any_failure_on_the_gpu_falls_back_to_the_cpu(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
@@ -236,7 +233,6 @@ def test_payloads_encoded_on_a_gpu_are_on_the_cpu(
         "budget(bytes=2000)",
     ],
 )
-@pytest.mark.quick_cases("waterfill(ratio=0.01, nmse=0.3)")
 def test_no_step_mixes_tensors_of_gpu_and_cpu(
     monkeypatch: pytest.MonkeyPatch, spec: str
 ) -> None:

@@ -111,7 +111,6 @@ def test_invalid_delta_leaves_the_state_unchanged(what: str) -> None:
     assert not client.send(CHAIN.pack()).has_error()  # the reference is intact
 
 
-@pytest.mark.slow
 def test_mutated_broadcast_is_rejected_or_harmless() -> None:
     """No mutation raises, yields a different model, or corrupts the reference."""
     client, rng, data = DownlinkClient(), random.Random(3), CHAIN.pack()

@@ -71,7 +71,6 @@ def test_a_renamed_layer_is_reported_once(caplog):
     assert "[classifier] get no gradient" in line
 
 
-@pytest.mark.slow  # peft takes 10 s to import
 @pytest.mark.filterwarnings("ignore:`gradient_checkpointing_enable` is deprecated")
 @pytest.mark.parametrize("form", ["named", "list", "list with names"])
 @pytest.mark.parametrize(
@@ -137,7 +136,6 @@ def check_default_adapter(model, keys):
     torch.testing.assert_close(found, dict(zip(keys, expected, strict=True)))
 
 
-@pytest.mark.slow
 def test_a_module_may_have_its_own_attribute_peft_config():
     peft = pytest.importorskip("peft")
     config = peft.LoraConfig()
@@ -149,7 +147,6 @@ def test_a_module_may_have_its_own_attribute_peft_config():
             check_default_adapter(model, "0123" if is_list else named)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_list", [True, False])
 @pytest.mark.parametrize("trained", [".personal.", ".default.", ".lora_"])
 def test_the_default_adapter_has_precedence_while_it_is_in_use(trained, is_list):
@@ -162,7 +159,6 @@ def test_the_default_adapter_has_precedence_while_it_is_in_use(trained, is_list)
     check_default_adapter(model, "0123" if is_list else named)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trained", "is_active"),
     [(".task.", True), (".task.", False), (".default.", True), (".lora_", True)],
@@ -197,7 +193,6 @@ def test_a_frozen_default_adapter_warns_once_unless_the_arrays_are_identified(
         torch.testing.assert_close(tuple(found.values()), expected)
 
 
-@pytest.mark.slow
 def test_a_frozen_default_adapter_of_another_rank_is_named_too(caplog, monkeypatch):
     peft = pytest.importorskip("peft")
     monkeypatch.setattr(run_log, "_logged", {})

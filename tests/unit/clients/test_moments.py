@@ -102,7 +102,6 @@ def with_submodule_named_module() -> nn.Module:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wrap", WRAPPERS)
 @pytest.mark.parametrize("make", [frozen, with_submodule_named_module])
 def test_moment_names_ignore_model_wrappers(

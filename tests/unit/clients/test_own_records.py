@@ -52,7 +52,6 @@ def run(mods, seen, uplink="topk(fraction=0.1)"):
     ],
     ids=["alone", "after another of our mods", "before it"],
 )
-@pytest.mark.quick_cases("alone")
 def test_no_message_shows_our_records_and_the_residual_is_kept(mods):
     seen = []
     with logged() as warnings:

@@ -4,8 +4,6 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from fl_lowrank.compare.running.app import pack_app
 
 SOURCE = """
@@ -41,7 +39,6 @@ def test_a_text_that_looks_like_a_random_id_counts():
     assert first != second
 
 
-@pytest.mark.ci
 def test_another_process_has_the_same_digest():
     code = f"from {__name__} import *; print(digest(SOURCE))"
     environment = os.environ | {"PYTHONHASHSEED": "1"}

@@ -24,7 +24,6 @@ def test_a_character_is_spelled_as_a_command(label, spelled):
     assert escape_latex(label) == spelled
 
 
-@pytest.mark.ci
 @pytest.mark.skipif(not shutil.which("pdflatex"), reason="needs pdfLaTeX")
 def test_a_table_with_any_characters_compiles(tmp_path):
     codes = [*range(1, 0x500), *range(0x1E00, 0x2700), 0x65E5, 0xFB01, 0x1D6FC, 0x1F600]

@@ -25,8 +25,6 @@ from tests.support.clock import Clock
 from tests.support.compared_app import Client, answer, create_model
 from tests.support.small_runs import app_of, record_of
 
-pytestmark = pytest.mark.ci
-
 
 def create_messages(grid):
     arrays = ArrayRecord(create_model())

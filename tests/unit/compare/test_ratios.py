@@ -15,8 +15,6 @@ from fl_lowrank.compare.judging.effect import compute_effect
 from fl_lowrank.compare.running.legacy import create_server_app
 from fl_lowrank.compare.running.pairing import Pairing
 
-pytestmark = pytest.mark.ci
-
 
 def create_model(width):
     shapes = 2 * [(80, width), (width,)]

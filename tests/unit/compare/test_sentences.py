@@ -161,7 +161,6 @@ def test_only_an_improving_quality_clears(metric, curve, options, is_cleared):
 
 
 @pytest.mark.parametrize("num_rounds", [2, 3, 10, 100])
-@pytest.mark.quick_cases("3")
 def test_the_scatter_of_sampled_clients_rarely_passes_for_progress(num_rounds):
     kinds = []
     for curves in np.random.default_rng(0).normal(1.5, 0.2, (200, 3, num_rounds)):
@@ -195,7 +194,6 @@ def test_a_constant_metric_has_no_row_or_plot_unless_a_setting_moves_it(tmp_path
 
 
 @pytest.mark.parametrize("curve", [pytest.param([1], id="one round"), [2, 1]])
-@pytest.mark.quick_cases("one round")
 def test_equal_curves_are_visible_at_whole_rounds(curve, tmp_path, monkeypatch):
     figures = []
 

@@ -132,7 +132,6 @@ def test_subset_is_increasing_and_distinct(k: int, d: int) -> None:
     assert all(0 <= i < d for i in chosen.tolist())
 
 
-@pytest.mark.slow
 def test_subset_is_uniform() -> None:
     """Checks the frequencies of 20 positions at 5 sigma (false alarms: 1e-5)."""
     n, k, d = 4000, 3, 20

@@ -266,7 +266,6 @@ WITH_STATE = [c for c in INSTANCES if c.init((20, 15))]
 SUCCESSORS = [*WITH_STATE, *[c for c in INSTANCES if not c.init((20, 15))][::9]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("before", WITH_STATE, ids=str)
 def test_state_of_another_compressor_is_dropped_unless_it_matches(
     before: Compressor,

@@ -56,26 +56,42 @@ LEGACY = (
     "strategies/legacy/",
     "fl_lowrank/legacy/",
     "compare/running/legacy.py",
-    "tests/compare/",
-    "tests/legacy/",
-    "tests/strategies/nodes/test_legacy_",
-    "tests/support/legacy_",
+    "tests/behavior/apps/test_families.py",
+    "tests/behavior/apps/test_unchanged_legacy_objects.py",
+    "tests/behavior/arrays/test_dtypes.py",
     "tests/behavior/arrays/test_first_copies.py",
+    "tests/behavior/arrays/test_unnamed_arrays.py",
+    "tests/behavior/byte_limits/test_limits_that_fail.py",
+    "tests/behavior/compare/",
+    "tests/behavior/deployment/test_legacy_crashes.py",
+    "tests/behavior/deployment/test_small_objects.py",
+    "tests/behavior/downlink/test_offered_parameters.py",
+    "tests/behavior/fault_tolerance/test_invalid_legacy_messages.py",
+    "tests/behavior/fault_tolerance/test_legacy_failures.py",
+    "tests/behavior/fault_tolerance/test_lost_state.py",
+    "tests/behavior/legacy_api/",
+    "tests/behavior/privacy/test_deprecated_dp.py",
+    "tests/behavior/privacy/test_isolation.py",
+    "tests/behavior/privacy/test_legacy_owners.py",
+    "tests/behavior/privacy/test_other_clients.py",
     "tests/behavior/privacy/test_personal_names.py",
+    "tests/behavior/privacy/test_withheld_messages.py",
+    "tests/behavior/resuming/test_flower_types.py",
+    "tests/behavior/secure_aggregation/",
+    "tests/behavior/settings/test_front_ends.py",
     "tests/conversations/legacy.py",
     "tests/generated/",
-    "tests/trained/runs.py",
-    "tests/behavior/resuming/test_flower_types.py",
-    "tests/unit/strategies/test_unit_testing.py",
-    "tests/behavior/privacy/test_other_clients.py",
-    "tests/unit/strategies/nodes/test_message_ids.py",
-    "tests/behavior/apps/test_published_networks.py",
-    "tests/behavior/arrays/test_dtypes.py",
-    "tests/behavior/privacy/test_withheld_messages.py",
-    "tests/behavior/deployment/test_small_objects.py",
-    "tests/behavior/byte_limits/test_limits_that_fail.py",
+    "tests/support/compared_",
+    "tests/support/legacy_",
     "tests/support/limited_fleet.py",
     "tests/support/list_apps.py",
+    "tests/support/published_apps.py",
+    "tests/system/processes/test_compare_out_folder.py",
+    "tests/trained/runs.py",
+    "tests/unit/compare/",
+    "tests/unit/fl_lowrank/legacy/test_client.py",
+    "tests/unit/strategies/nodes/test_message_ids.py",
+    "tests/unit/strategies/test_unit_testing.py",
     "examples/numpy-client/",
     "examples/secure-aggregation/",
     "benchmarks/legacy",
@@ -184,7 +200,6 @@ print(json.dumps(errors))
 """
 
 
-@pytest.mark.slow
 def test_clients_and_strategies_import_if_any_one_name_is_missing() -> None:
     command = [sys.executable, "-c", IMPORTS, *PRIVATE_NAMES]
     errors = json.loads(subprocess.check_output(command, cwd=ROOT, text=True))
@@ -326,7 +341,6 @@ def http_grid(old: str, new: str) -> object:
     return grid
 
 
-@pytest.mark.slow  # like the next two tests, it imports HttpGrid
 def test_without_the_name_http_grid(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["flwr-serverapp"])
     with logged() as lines:
@@ -339,7 +353,6 @@ def test_without_the_name_http_grid(monkeypatch: pytest.MonkeyPatch) -> None:
         assert not needs_liveness_polling(grid)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["_retry_invoker", "invoke", "max_tries"])
 def test_without_the_retry_invoker(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     grid = http_grid("_retry_invoker", "_retry_invoker")
@@ -351,7 +364,6 @@ def test_without_the_retry_invoker(name: str, monkeypatch: pytest.MonkeyPatch) -
     assert "invoke" not in vars(invoker)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["PullObjectRequest", "node", "_runtime_client", "PullObject", "object_found"],

@@ -1,9 +1,7 @@
 """A process imports only what it uses. These tests count modules in new processes."""
 
-import os
 import subprocess
 import sys
-from pathlib import Path
 from typing import get_args, get_type_hints
 
 import pytest
@@ -14,7 +12,6 @@ import fl_lowrank as fll
 from fl_lowrank import clients, compare
 from fl_lowrank.clients import CompressionMod
 from fl_lowrank.strategies import Compressed
-from simulations.runner import local_ray
 from tests.support.imported_modules import (
     list_imports,
     record_last_round,
@@ -68,7 +65,6 @@ for mod in (
     assert "torch" not in list_imports(code, call)
 
 
-@pytest.mark.ci
 def test_first_messages_in_threads_import_no_unused_family(default_calls) -> None:
     code = """
 from concurrent.futures import ThreadPoolExecutor
@@ -86,7 +82,6 @@ with ThreadPoolExecutor(len(given)) as pool:
     assert len(ours) <= 183  # release 0.13 imported 209
 
 
-@pytest.mark.ci
 def test_threads_can_use_all_names_at_once() -> None:
     code = """
 from concurrent.futures import ThreadPoolExecutor
@@ -136,7 +131,6 @@ def test_the_table_of_compressors_is_a_dict_that_spec_strings_use(monkeypatch) -
     assert table.pop("renamed") is renamed
 
 
-@pytest.mark.ci
 def test_compressor_is_imported_when_something_names_it() -> None:
     code = """
 import dataclasses, pytest
@@ -158,30 +152,6 @@ for members, text in (
     names = {name.rpartition(".")[2] for name in ours}
     assert {"svd", "sign"} <= names
     assert not {"spherical", "sketch", "tucker", "qsgd"} & names
-
-
-@pytest.mark.slow
-def test_first_use_in_a_ray_actor(default_calls, tmp_path: Path) -> None:
-    pytest.importorskip("ray")
-    code = """
-import ray
-from fl_lowrank.clients import CompressionMod
-from tests.support.bare_client import train
-
-@ray.remote
-class Actor:
-    def serve(self, call, mod):
-        return "fl_lowrank.types" in sys.modules, train(call, mod)
-
-ray.init(num_cpus=1, include_dashboard=False)
-actor = Actor.remote()
-assert ray.get(actor.serve.remote(given, CompressionMod())) == (False, "fl-lowrank/1")
-"""
-    home = tmp_path / "home"
-    local_ray.make_home(home)
-    environment = local_ray.local_environment(os.environ, home) | local_ray.NO_REPORTS
-    modules = list_imports(code, default_calls[0], env=environment)
-    assert "fl_lowrank.types" not in modules
 
 
 def test_names_and_annotations_of_the_clients_resolve() -> None:

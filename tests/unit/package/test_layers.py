@@ -143,9 +143,7 @@ def tier_faults(where: str, source: str) -> list[str]:
     if own.endswith("__init__") or own == BOUNDARY:
         return []
     if own not in TIER:
-        return [
-            f"{where}: {own} has no tier; add it to TIERS in test_layers.py"
-        ]
+        return [f"{where}: {own} has no tier; add it to TIERS in test_layers.py"]
     faults = []
     for level, name, line in imports(source):
         if not level or name == "__version__":
@@ -301,7 +299,6 @@ def test_allowed_imports_pass() -> None:
     )
 
 
-@pytest.mark.slow
 def test_a_default_run_imports_no_optional_feature() -> None:
     code = """
 import sys

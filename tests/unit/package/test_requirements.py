@@ -54,7 +54,6 @@ def test_few_packages_beyond_flower_and_pytorch() -> None:
     assert len(installed_with(declared()) - base) <= 12
 
 
-@pytest.mark.slow
 def test_library_imports_only_its_required_dependencies() -> None:
     installed = installed_with(declared())
     others = [

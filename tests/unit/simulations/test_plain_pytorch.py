@@ -78,7 +78,6 @@ def read_rounds(folder):
         ({"strategy": "tests.support.own_strategies:Proximal"}, 2.0, {}),
     ],
 )
-@pytest.mark.quick_cases("nothing held out-none", "fedprox-identity()")
 def test_a_simulation_equals_plain_pytorch(changes, mu, sgd, uplink, tmp_path):
     run = {"uplink": uplink, "num_rounds": 3, "out": str(tmp_path)}
     settings = Settings(**TASK, **run, **changes, **sgd)

@@ -207,7 +207,6 @@ def test_a_linear_strategy_gets_one_reply_with_all_examples() -> None:
 
 
 @pytest.mark.parametrize("key", ["samples", "num-examples"])
-@pytest.mark.quick_cases("samples")
 def test_a_custom_weighting_key_is_supported(key: str) -> None:
     def rename(
         message: Message, context: Context, call_next: ClientAppCallable

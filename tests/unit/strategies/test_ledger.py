@@ -77,7 +77,6 @@ class CountingGrid(LoopbackGrid):
     ("uplink", "inner", "fraction"),
     [(None, FedAvg, 1.0), (None, FedMedian, 0.5), ("topk(fraction=0.1)", FedAvg, 0.5)],
 )
-@pytest.mark.quick_cases("None-FedAvg-1.0")
 def test_ledger_equals_the_bytes_in_the_messages(
     uplink: str | None, inner: type[FedAvg], fraction: float
 ) -> None:
@@ -247,7 +246,6 @@ def make_ledger(num_rounds: int, num_clients: int) -> Ledger:
     )
 
 
-@pytest.mark.slow
 def test_checkpoints_keep_the_totals_of_rounds_and_not_every_message() -> None:
     def measure_clients(num_rounds):
         ledgers = (make_ledger(num_rounds, n) for n in (1, 50))

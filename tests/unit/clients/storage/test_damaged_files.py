@@ -77,7 +77,6 @@ def test_every_truncation_and_corrupted_byte_is_detected() -> None:
             from_bytes(bytes(damaged))
 
 
-@pytest.mark.ci
 def test_corruption_with_valid_checksums_is_rejected_or_harmless() -> None:
     data = to_bytes(sample_state())
     text, body = split_frame(data)

@@ -414,7 +414,6 @@ def assert_lost(home: FileHome, warnings: pytest.LogCaptureFixture) -> None:
     assert "is lost" in warnings.messages[0]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("which", ["state", "full"])
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_truncations_and_bit_flips_count_as_lost_state(

@@ -50,7 +50,6 @@ def test_last_user_removes_the_folder(root: Path) -> None:
     assert list(root.iterdir()) == []
 
 
-@pytest.mark.slow
 def test_folder_of_a_killed_process_is_removed_after_an_hour(root: Path) -> None:
     with pytest.raises(BrokenProcessPool):
         processes.run(leave_a_file, root)

@@ -30,7 +30,6 @@ def test_bytes_are_pinned() -> None:
     assert ans_decode(data, WEIGHTS, 30).tolist() == SYMBOLS.tolist()
 
 
-@pytest.mark.slow
 def test_ten_million_likely_symbols_take_at_most_five_bytes() -> None:
     symbols = np.zeros(10_000_000, dtype=np.int32)
     assert len(ans_encode(symbols, np.array([1e7, 1.0]))) <= 5

@@ -72,7 +72,6 @@ def test_old_bytes_stay_readable() -> None:
     assert integers(found).tolist() == VALUES
 
 
-@pytest.mark.slow
 def test_corrupted_bytes_decode_or_raise_wire_error(
     mutations: Callable[..., Iterable[bytes]],
 ) -> None:

@@ -60,12 +60,11 @@ def test_random_one_percent_set_is_near_the_entropy() -> None:
 
 @pytest.mark.parametrize(
     "universe",
-    [100, 10_000, UNIVERSE, pytest.param(10_000_000, marks=pytest.mark.slow)],
+    [100, 10_000, UNIVERSE, 10_000_000],
 )
 @pytest.mark.parametrize(
     "fraction", [1e-5, 1e-4, 1e-3, 0.01, 0.1, 0.3, 0.5, 0.7, 0.9, 0.999]
 )
-@pytest.mark.quick_cases("1e-05-100", "0.01-1048576", "0.3-10000", "0.7-100")
 def test_random_sets_are_near_the_entropy(universe: int, fraction: float) -> None:
     count = max(1, round(universe * fraction))
     data = check_round_trip(random_positions(universe, count), universe)
@@ -123,7 +122,6 @@ def test_clustered_sets_cost_far_less(name: str, max_bytes: int) -> None:
 
 
 @pytest.mark.parametrize("universe", [0, 1, 2, 8, 10_000_000])
-@pytest.mark.quick_cases("0", "1", "2", "8")
 def test_empty_and_full_sets_cost_one_byte(universe: int) -> None:
     assert len(check_round_trip(np.arange(0), universe)) == 1
     assert len(check_round_trip(np.arange(universe), universe)) == 1
@@ -229,7 +227,6 @@ def test_the_bytes_of_random_gaps_are_pinned(
 
 
 @pytest.mark.parametrize("name", [*PINNED, "long gaps", "dense"])
-@pytest.mark.quick_cases("bitmap", "random")
 def test_corrupted_bytes_decode_or_raise_wire_error(
     name: str, mutations: Callable[..., Iterable[bytes]]
 ) -> None:

@@ -28,7 +28,6 @@ COUNT = 200_000
 
 @pytest.mark.parametrize("dtype", [pytest.param(torch.int8, id="int8"), torch.int64])
 @pytest.mark.parametrize("name", EIGHT_BIT_STREAMS)
-@pytest.mark.quick_cases("laplace 12-int8")
 def test_size_is_within_2_percent_of_encode_symbols(
     name: str, dtype: torch.dtype
 ) -> None:
@@ -159,7 +158,6 @@ def test_old_bytes_stay_readable(size: int, coder: int) -> None:
     assert integers(read_packed_symbols(data, len(VALUES))).tolist() == VALUES
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("size", "coder"), [(3, 0), (3, 1), (16, 0), (256, 0)])
 def test_corrupted_bytes_decode_or_raise_wire_error(
     size: int, coder: int, mutations: Callable[..., Iterable[bytes]]

@@ -44,7 +44,6 @@ def outcome(data: bytes, weights: NDArray, count: int) -> list[int] | None:
 
 @needs_constriction
 @pytest.mark.parametrize(("num_streams", "longest"), [(300, 200), (2, 200_000)])
-@pytest.mark.quick_cases("2-200000")
 def test_both_coders_write_the_same_bytes(num_streams: int, longest: int) -> None:
     for seed in range(num_streams):
         symbols, weights = random_stream(seed, longest)

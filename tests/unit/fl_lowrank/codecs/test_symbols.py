@@ -32,7 +32,6 @@ def check_round_trip(symbols: NDArray[np.int64]) -> bytes:
 
 @pytest.mark.parametrize("count", [1000, 10_000, 1_000_000])
 @pytest.mark.parametrize("name", EIGHT_BIT_STREAMS)
-@pytest.mark.quick_cases("laplace 12-1000")
 def test_size_is_within_3_percent_and_64_bytes_of_the_entropy(
     name: str, count: int
 ) -> None:
@@ -43,7 +42,6 @@ def test_size_is_within_3_percent_and_64_bytes_of_the_entropy(
     assert len(data) <= 1.03 * entropy_bytes(symbols) + 64
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gauss 1", "geometric 0.5", "pareto", "two bells"])
 def test_size_of_ten_million_symbols(name: str) -> None:
     rng = np.random.default_rng(7)
@@ -52,7 +50,6 @@ def test_size_of_ten_million_symbols(name: str) -> None:
     assert len(data) <= 1.001 * entropy_bytes(symbols) + 200
 
 
-@pytest.mark.slow
 def test_ten_million_zeros_cost_two_bytes() -> None:
     zeros = torch.zeros(10_000_000, dtype=torch.int64)
     data = encode_symbols(zeros)
@@ -67,7 +64,6 @@ def test_one_huge_value_among_a_million_zeros() -> None:
 
 
 @pytest.mark.parametrize(("shape", "excess"), [(1.0, 0.005), (0.5, 0.02)])
-@pytest.mark.quick_cases("0.5-0.02")
 def test_heavy_tails_are_coded_near_their_entropy(shape: float, excess: float) -> None:
     rng = np.random.default_rng(0)
     magnitudes = np.floor(rng.pareto(shape, 1_000_000) + 1).clip(max=2.0**62)
@@ -194,7 +190,6 @@ def test_bytes_are_pinned(name: str, coded: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["fixed", "varints", "ans", "tails", "wide"])
-@pytest.mark.quick_cases("fixed", "varints", "ans")
 def test_corrupted_bytes_decode_or_raise_wire_error(
     name: str, mutations: Callable[..., Iterable[bytes]]
 ) -> None:

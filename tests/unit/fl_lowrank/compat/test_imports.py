@@ -52,7 +52,6 @@ def test_second_thread_waits_for_the_module_of_an_alias(monkeypatch):
     assert first is second[0].result() is sys.modules["fl_lowrank.research.mixing"]
 
 
-@pytest.mark.slow
 def test_top_level_folder_can_be_imported_first():
     code = (
         "from clients.compression import CompressionMod; import fl_lowrank.clients; "
@@ -61,7 +60,6 @@ def test_top_level_folder_can_be_imported_first():
     assert run_python("-c", code) == "True\n"
 
 
-@pytest.mark.slow
 def test_an_apps_own_package_named_clients_is_left_alone(tmp_path):
     (tmp_path / "clients").mkdir()
     (tmp_path / "clients/__init__.py").touch()

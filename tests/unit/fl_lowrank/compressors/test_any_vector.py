@@ -21,7 +21,6 @@ COMPRESSORS = {
 
 @pytest.mark.parametrize("name", COMPRESSORS)
 @given(data=st.data())
-@pytest.mark.quick_cases("ecsq")
 def test_error_is_at_most_guaranteed(name: str, data: st.DataObject) -> None:
     compressor = data.draw(COMPRESSORS[name])
     numbers = st.floats(-1e6, 1e6, width=32)

@@ -1,35 +1,16 @@
 """Runs the contract checks on every compressor, on each available device."""
 
-import functools
-import os
-import subprocess
-import sys
-from pathlib import Path
-from typing import Any
-
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
 import fl_lowrank as fll
 from fl_lowrank.numerics.lloyd_max import normal_levels
 from fl_lowrank.tools import checks
 from fl_lowrank.types import Compressor
+from tests.support.contract_inputs import FIRST, KERNEL, OtherCpu
 from tests.support.instances import INSTANCES
-from tests.support.sources import ROOT
 
-#: One instance of each class. Other settings change the algorithm's parameters, but
-#: not how shapes and dtypes are handled.
-FIRST = {type(compressor): compressor for compressor in reversed(INSTANCES)}
-OTHERS = [c for c in INSTANCES if c is not FIRST[type(c)]]
 ALL_LAWS = (*checks.LAWS, *checks.STATISTICAL_LAWS)
-KERNEL = checks.SHAPES[-1]
-#: Other threads and CPU instructions, which change the order of summation.
-OTHER_MACHINE = {
-    "OMP_NUM_THREADS": "2",
-    "MKL_CBWR": "COMPATIBLE",
-    "ATEN_CPU_CAPABILITY": "default",
-}
 
 
 @pytest.mark.parametrize("compressor", FIRST.values(), ids=str)
@@ -43,33 +24,6 @@ def test_every_class_passes_the_contract_checks(compressor: Compressor) -> None:
     checks.check_all(compressor, [KERNEL], [torch.float16], except_laws=skipped)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("compressor", OTHERS, ids=str)
-def test_other_settings_pass_the_contract_checks(compressor: Compressor) -> None:
-    shape = (24, 40)
-    skipped = [*checks.STATISTICAL_LAWS, checks.check_handles_scalar_empty_and_one]
-    checks.check_all(compressor, [shape], [torch.float32], except_laws=skipped)
-    checks.check_guarantee_on(compressor, fll.rng.stream(3).normal(*shape))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("compressor", FIRST.values(), ids=str)
-def test_contract_holds_for_every_shape_and_dtype(compressor: Compressor) -> None:
-    """Every shape and every dtype is covered, but not every combination.
-
-    The statistical checks are slow, so they try all of their example tensors only as a
-    float32 kernel. A vector, and bfloat16 as their hardest dtype, get one tensor each.
-    """
-    statistical = checks.STATISTICAL_LAWS
-    checks.check_all(compressor, dtypes=[torch.float32], except_laws=statistical)
-    others = [torch.bfloat16, torch.float16, torch.float64]
-    checks.check_all(compressor, [KERNEL], others, except_laws=statistical)
-    checks.check_all(compressor, [KERNEL], [torch.float32], except_laws=checks.LAWS)
-    draws = fll.rng.stream(3)
-    checks.check_guarantee_on(compressor, draws.normal(1009))
-    checks.check_guarantee_on(compressor, draws.normal(*KERNEL).bfloat16())
-
-
 @pytest.mark.gpu
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
 def test_contract_holds_on_cuda(compressor: Compressor) -> None:
@@ -81,83 +35,6 @@ def test_check_grid_covers_every_shape_and_dtype() -> None:
     assert tried == {(s, d) for s in checks.SHAPES for d in checks.DTYPES}
     for law in ALL_LAWS:
         assert {d for _, d in checks.grid(law)} == set(checks.DTYPES)
-
-
-@functools.cache
-def encode_examples() -> dict[str, fll.Payload]:
-    """Return payloads of all compressors, for a kernel and a nearly low-rank matrix."""
-    draws = fll.rng.stream(4)
-    low = draws.child("left").normal(48, 3) @ draws.child("right").normal(3, 80)
-    matrix = low + 0.1 * draws.normal(48, 80)
-    cases = [(c, torch.float32, None) for c in INSTANCES]
-    cases += [(c, torch.float64, None) for c in FIRST.values()]
-    cases += [(c, torch.float32, matrix) for c in FIRST.values()]
-    payloads = {}
-    for i, (compressor, dtype, given) in enumerate(cases):
-        rng = fll.rng.stream(i)
-        x = (rng.normal(*KERNEL) if given is None else given).to(dtype)
-        payload, _ = compressor.encode(x, compressor.init(x.shape), rng)
-        payloads[f"{i}: {compressor} of {dtype}, {tuple(x.shape)}"] = payload
-    return payloads
-
-
-@pytest.mark.slow
-def test_another_machine_decodes_the_same_bits(tmp_path: Path) -> None:
-    """Both ends of a downlink must hold the same model, on any hardware.
-
-    The other process has never encoded anything, so it can use only the bytes.
-    """
-    for i, payload in enumerate(encode_examples().values()):
-        (tmp_path / f"{i}.bin").write_bytes(fll.pack(payload))
-    program = (
-        "import sys, torch, fl_lowrank as fll; from pathlib import Path\n"
-        "at = Path(sys.argv[1])\n"
-        "found = [fll.decode(fll.unpack((at / f'{i}.bin').read_bytes()))"
-        " for i in range(int(sys.argv[2]))]\n"
-        "torch.save(found, at / 'found.pt')"
-    )
-    command = [
-        sys.executable,
-        "-c",
-        program,
-        str(tmp_path),
-        str(len(encode_examples())),
-    ]
-    root = ROOT
-    subprocess.run(command, cwd=root, env=os.environ | OTHER_MACHINE, check=True)
-    found = torch.load(tmp_path / "found.pt")
-    for (name, payload), y in zip(encode_examples().items(), found, strict=True):
-        assert torch.equal(fll.decode(payload), y), name
-
-
-class OtherCpu(TorchDispatchMode):
-    """Changes the order of sums, the sign of zero products, and inexact functions."""
-
-    INEXACT = ("sqrt", "rsqrt", "exp", "log", "erf", "sin", "cos", "linalg_vector_norm")
-
-    def __torch_dispatch__(
-        self,
-        func: Any,
-        types: Any,
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> Any:
-        del types
-        name = func.overloadpacket.__name__
-        assert "fft" not in name, "libraries add in different orders"
-        if name in ("mm", "bmm"):
-            args = (args[0].flip(-1), args[1].flip(-2))
-        elif name in ("addmm", "baddbmm"):
-            args = (args[0], args[1].flip(-1), args[2].flip(-2))
-        elif name == "sum":
-            dims = args[1] if len(args) > 1 else range(args[0].dim())
-            args = (args[0].flip(list(dims)), *args[1:])
-        y = func(*args, **(kwargs or {}))
-        if name.rstrip("_") in self.INEXACT:
-            y.nextafter_(torch.zeros_like(y))
-        elif name == "mm":
-            y.copy_(y.where(y != 0.0, -y))
-        return y
 
 
 @pytest.mark.parametrize(
@@ -180,16 +57,3 @@ def test_float64_decodes_to_the_same_bits_on_another_cpu(spec: str) -> None:
         found = fll.decode(payload)
     normal_levels.cache_clear()
     assert torch.equal(found.view(torch.int64), fll.decode(payload).view(torch.int64))
-
-
-@pytest.mark.slow
-def test_decoders_do_not_depend_on_the_order_of_sums() -> None:
-    """This test finds order-dependent decoders on any CPU."""
-    differ = []
-    for name, payload in encode_examples().items():
-        expected = fll.decode(payload)
-        with OtherCpu():
-            found = fll.decode(payload)
-        if not torch.equal(found, expected):
-            differ.append(name)
-    assert not differ

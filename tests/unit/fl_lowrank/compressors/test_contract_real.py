@@ -44,7 +44,6 @@ CASES = [compressor for compressor in INSTANCES if str(compressor) in NAMES]
 
 
 @pytest.mark.parametrize("compressor", CASES, ids=str)
-@pytest.mark.quick_cases("powersgd(rank=2)")
 def test_the_guarantee_holds_on_a_real_update(compressor: Compressor) -> None:
     for name, value in update().items():
         checks.check_guarantee_on(compressor, value, name)

@@ -13,9 +13,7 @@ X = rng.stream(3).normal(24, 40)
 
 
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
-@pytest.mark.parametrize(
-    "dtype", [torch.float32, pytest.param(torch.float16, marks=pytest.mark.ci)]
-)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
 def test_the_sender_reconstructs_what_the_receiver_decodes(
     compressor: Compressor, dtype: torch.dtype
 ) -> None:

@@ -58,7 +58,6 @@ def degrade_rows(x: np.ndarray, rng: np.random.Generator) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("spec", "bound"), (LOW_RANK | OTHERS).items())
-@pytest.mark.quick_cases("waterfill(ratio=0.01, nmse=0.003)-0.003")
 def test_error_is_bounded_at_every_scale(spec: str, bound: float) -> None:
     matrices = generate_matrices()
     for dtype, _ in product(DTYPES, range(2)):
@@ -75,7 +74,6 @@ def test_error_is_bounded_at_every_scale(spec: str, bound: float) -> None:
                 assert error(x, y) <= bound + info.eps, (dtype, scale)
 
 
-@pytest.mark.ci
 def test_zero_rows_meet_the_error_target() -> None:
     """PyTorch's ``eigh`` fails on a sixth of these; the CPU decides on which."""
     for seed in range(32):
@@ -84,7 +82,6 @@ def test_zero_rows_meet_the_error_target() -> None:
         assert error(x, send("waterfill(ratio=0.01, nmse=0.003)", x)) <= 0.003
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("method", ["svd", "rsvd"])
 def test_a_long_matrix_keeps_its_energy(method: str) -> None:
     """With few distinct values, the rounding errors of a sum do not cancel."""
@@ -109,7 +106,6 @@ def break_routine(
     return inputs
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("spec", LOW_RANK)
 def test_low_rank_compressors_fall_back_to_numpy(
     spec: str, monkeypatch: pytest.MonkeyPatch
@@ -124,7 +120,6 @@ def test_low_rank_compressors_fall_back_to_numpy(
 @pytest.mark.parametrize(
     ("method", "after"), [("eigh", 0), ("eigh", 3), ("qr", 1), ("cholesky", 0)]
 )
-@pytest.mark.quick_cases("eigh-0")
 def test_waterfill_meets_its_target_without_decompositions(
     method: str, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

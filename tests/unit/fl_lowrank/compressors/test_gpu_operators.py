@@ -59,7 +59,6 @@ def test_products_of_inner_size_1_are_all_that_reaches_triton():
 
 
 @pytest.mark.parametrize("spec", SPECS)
-@pytest.mark.quick_cases("tensor_train(accuracy=0.1)", "waterfill(ratio=0.1)")
 def test_no_compressor_reaches_triton(spec):
     compressor = parse(spec)
     for x in draw_tensors(SHAPES):
@@ -70,7 +69,6 @@ def test_no_compressor_reaches_triton(spec):
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-@pytest.mark.quick_cases("default")
 def test_no_preset_reaches_triton(preset):
     """Matrices with more rows take another path, and those of one shape a batch."""
     shapes = *SHAPES, (2, 600), (200, 300)

@@ -75,7 +75,6 @@ def module() -> ModuleType:
     return __import__("my_package")
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("folder")
 def test_the_compressor_of_the_page_keeps_the_contract() -> None:
     checks.check_all(module().Peaks())
@@ -114,7 +113,6 @@ def decoded(message: bytes) -> list[float]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("installed")
 def test_messages_are_read_by_a_process_that_was_told_nothing() -> None:
     x = torch.tensor([4.0, -3.0, 1.0])
@@ -136,7 +134,6 @@ def test_a_missing_plugin_error_names_its_package() -> None:
     assert fll.decode(fll.unpack(fll.pack(payload))).tolist() == [1.0] * 3
 
 
-@pytest.mark.slow
 def test_a_module_is_shared_with_processes(folder: Path) -> None:
     plugins.share_module("my_package")
     code = "import fl_lowrank; print(fl_lowrank.parse('peaks()'))"

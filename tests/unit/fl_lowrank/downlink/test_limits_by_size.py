@@ -53,9 +53,6 @@ def test_the_limit_stays_within_reach_of_the_quantizer():
 
 @pytest.mark.parametrize("spec", [DEFAULT_DOWNLINK, "topk(fraction=0.01)"])
 @pytest.mark.parametrize("replays", [False, True])
-@pytest.mark.quick_cases(
-    "True-waterfill(ratio=0.01, overall=2.0, updates=exponential(0.5, 1.6, rounds=12))"
-)
 def test_a_late_client_gets_the_same_limits(spec, replays):
     network = Network(spec, 3, replays=replays, start_factor=0.1)
     network.send(train_model(0), 0, "ab")
@@ -73,7 +70,6 @@ def test_a_late_client_gets_the_same_limits(spec, replays):
         ({"preset": "precise", "downlink": "topk(fraction=0.1)"}, 5e-5),
     ],
 )
-@pytest.mark.quick_cases("default-legacy", "precise-Compressed")
 def test_each_front_end_sends_the_first_model_of_its_preset(front_end, settings, nmse):
     model = draw_model(*SHAPES)
     received = run_front_end(front_end, model, **settings).received
@@ -81,7 +77,6 @@ def test_each_front_end_sends_the_first_model_of_its_preset(front_end, settings,
     assert all((used > 0.8) & (used <= 1.0))
 
 
-@pytest.mark.ci
 def test_a_late_client_of_secure_aggregation_gets_the_same_limits():
     """The first round's model is exact, so only a late client has a limit."""
 
@@ -104,7 +99,6 @@ def test_a_late_client_of_secure_aggregation_gets_the_same_limits():
 
 
 @pytest.mark.parametrize("start_factor", [1.0, 0.1])
-@pytest.mark.quick_cases("1.0")
 def test_a_first_message_replaces_only_a_larger_replay(start_factor):
     """One client returns in each round. A replay may cost half as much again."""
     absent = "cdefgh"

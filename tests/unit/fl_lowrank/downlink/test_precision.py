@@ -32,10 +32,6 @@ from tests.support.downlink_network import (
         ("w: waterfill(step=0.001); *: sign()", 1e-7),
     ],
 )
-@pytest.mark.quick_cases(
-    "default-0",
-    "waterfill(ratio=0.5)-1e-07-3",
-)
 def test_a_first_message_is_precise_whenever_a_client_joins(spec, nmse, number):
     network = Network(spec, 3)
     for i in range(number + 1):
@@ -56,7 +52,6 @@ def test_the_error_follows_the_updates_and_not_the_weights(scale):
         assert 0.4 * UPDATE < (found["w"] - model["w"]).std() < 0.8 * UPDATE
 
 
-@pytest.mark.ci
 def test_the_error_keeps_shrinking_while_the_updates_stay_large():
     network = Network()
     for number in range(20):

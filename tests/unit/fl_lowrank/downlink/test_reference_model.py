@@ -87,7 +87,6 @@ def make_chain(
 
 
 @pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.quick_cases("*: ecsq(nmse=0.1)")
 def test_all_clients_hold_identical_references(codec: str) -> None:
     chain, references = make_chain(codec, 5)
     assert len({fingerprint(r) for r in references}) == 6

@@ -24,7 +24,6 @@ def starts_from_zeros(message):
     return message.links[0].before == 0
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("cohort", "most"), [(60, 1), (57, 2), (20, 3)])
 def test_large_cohorts_share_their_encodings(cohort, most):
     network = Network(num_nodes=60)
@@ -36,7 +35,6 @@ def test_large_cohorts_share_their_encodings(cohort, most):
     assert network.server.store.ram_bytes <= 4 * MODEL_BYTES
 
 
-@pytest.mark.ci
 def test_each_of_many_clients_continues_from_its_own_reference():
     network = Network(num_nodes=20, replays=False)
     for i, client in enumerate(CLIENTS[:20]):
@@ -75,7 +73,6 @@ def test_an_array_that_references_share_is_stored_once():
     assert network.server.store.ram_bytes == 5 * MODEL_BYTES
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("limit", ["setting", "disk"])
 def test_a_lack_of_space_costs_only_first_messages(limit, monkeypatch):
     monkeypatch.setattr("fl_lowrank.downlink.store._MAX_RAM_BYTES", 0)
@@ -102,7 +99,6 @@ def truncate_files(folder):
 
 
 @pytest.mark.parametrize("damage", [shutil.rmtree, truncate_files])
-@pytest.mark.quick_cases("truncate_files")
 def test_a_resume_without_references_costs_first_messages(damage, tmp_path):
     network = Network(num_nodes=2)
     for number in range(2):
@@ -113,8 +109,6 @@ def test_a_resume_without_references_costs_first_messages(damage, tmp_path):
         assert starts_from_zeros(network.messages["a"]) == (number == 1)
 
 
-@pytest.mark.ci
-@pytest.mark.ci_sample(3)
 @pytest.mark.parametrize("seed", range(7))
 @pytest.mark.parametrize("replays", [True, False])
 def test_any_history_keeps_both_ends_equal_and_resumes_exactly(seed, replays, tmp_path):

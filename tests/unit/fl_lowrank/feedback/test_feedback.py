@@ -154,7 +154,6 @@ def test_ef_conserves_updates_when_messages_are_lost() -> None:
     assert all(bool(m.any()) for m in state.values() if m.numel())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", [f for f in METHODS if f.has_share], ids=str)
 def test_client_and_server_state_agree_when_messages_are_lost(
     feedback: Feedback,
@@ -212,7 +211,6 @@ def test_diana_moves_its_shift_by_rate_times_the_message() -> None:
     assert close(state, {k: u[k] + 0.125 * c[k] for k in u})
 
 
-@pytest.mark.slow
 def test_efdiana_conserves_updates_and_its_messages_shrink() -> None:
     """Sum of updates = applied + residual, where the server applies shift + message."""
     feedback, same = EFDiana(rate=0.25), update(0)
@@ -449,7 +447,6 @@ def gradient_norm_after(name: str) -> float:
     return float(gradients(x).mean(0).norm())
 
 
-@pytest.mark.slow
 def test_convergence_on_heterogeneous_quadratics() -> None:
     """EF21 reaches the minimum, EF reaches an error floor, and plain TopK stalls.
 

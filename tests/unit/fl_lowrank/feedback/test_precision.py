@@ -34,7 +34,6 @@ def compressed(x: dict[str, Tensor], seed: int, spec: str) -> dict[str, Tensor]:
 
 @each_precision
 @pytest.mark.parametrize("spec", ["topk(fraction=0.2)", "ecsq(nmse=0.1)"])
-@pytest.mark.quick_cases("topk(fraction=0.2)-float16")
 def test_updates_are_conserved_up_to_rounding(precision: str, spec: str) -> None:
     """Sum of updates = applied + residual + small rounding errors.
 
@@ -104,7 +103,6 @@ def error_floor(feedback: EF) -> float:
     return float((x - optimum).norm() / optimum.norm())
 
 
-@pytest.mark.slow
 def test_low_precision_residual_matches_full_precision_training() -> None:
     baseline = error_floor(EF())
     assert baseline < 0.5

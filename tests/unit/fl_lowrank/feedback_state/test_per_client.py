@@ -58,7 +58,6 @@ def sum_of_files(strategy: Compressed) -> torch.Tensor:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("feedback", ["ef21", "diana", "ef21sgdm(momentum=0.5)"])
 def test_files_equal_client_state_bit_for_bit(feedback: str, tmp_path: Path) -> None:
     grid = LoopbackGrid(quadratic_app(), NUM_NODES)
@@ -117,7 +116,6 @@ def test_evicting_from_a_sum_resets_the_state() -> None:
 
 
 @pytest.mark.parametrize("last", [1, 2])
-@pytest.mark.quick_cases("2")
 def test_evicted_ef_client_restarts_without_resending(last: int) -> None:
     """An applied update is not sent again, even if it was the client's first."""
     strategy = Compressed(FedAvg(fraction_evaluate=0.0), "identity()", seed=0)
@@ -146,7 +144,6 @@ def failing_mod(*partitions: int, after: int) -> object:
     return mod
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("memory", ["sum", "per-node"])
 def test_inactive_clients_are_evicted(memory: str) -> None:
     app = quadratic_app([CompressionMod(), failing_mod(3, after=2)])
@@ -164,7 +161,6 @@ def test_inactive_clients_are_evicted(memory: str) -> None:
     assert len(run_state_of(strategy).feedback_state.clients) == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["cut", "gone"])
 def test_corrupted_or_missing_files_reset_the_state(
     damage: str, tmp_path: Path

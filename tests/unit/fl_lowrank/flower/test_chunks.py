@@ -71,7 +71,6 @@ def test_a_chunk_has_a_64th_of_the_message_within_limits(total, expected):
         pytest.param([8 * MIB] * 4, 512 * KIB, id="records add up"),
     ],
 )
-@pytest.mark.quick_cases("just above", "mixed")
 def test_a_cut_message_arrives_unchanged(sizes, expected):
     records = [record_of(draw_array(size, i)) for i, size in enumerate(sizes)]
     message = create_message(ConfigRecord({"lr": 0.1}), *records)
@@ -112,7 +111,6 @@ def test_messages_without_a_large_chunk_are_not_copied():
 @pytest.mark.parametrize(
     "own_size", [pytest.param(10, id="small"), pytest.param(20 * MIB, id="large")]
 )
-@pytest.mark.quick_cases("small")
 def test_an_array_that_clients_share_is_uploaded_once(own_size):
     """With a large array of its own, a message would choose larger chunks."""
     shared, own = draw_array(MIB), record_of(draw_array(own_size, 1))
@@ -126,7 +124,6 @@ def test_an_array_that_clients_share_is_uploaded_once(own_size):
     assert find_largest(second) == 256 * KIB
 
 
-@pytest.mark.ci
 def test_separate_calls_with_nearly_equal_messages_share_their_chunks():
     """The legacy API sends each client's message in a thread, with its own header."""
     shared = draw_array(20 * MIB)
@@ -135,7 +132,6 @@ def test_separate_calls_with_nearly_equal_messages_share_their_chunks():
     assert count_uploaded_bytes(*cut) < 21 * MIB
 
 
-@pytest.mark.ci
 def test_threads_send_other_sizes():
     """Assigning Flower's chunk size for each message would corrupt one of these."""
     sizes = 24_000_000, 36_000_000

@@ -159,7 +159,6 @@ def test_separate_inverts_coalesce(content: RecordDict) -> None:
         ((1_100_000,), 3, 9),  # 4.4 MB per array: not packed
     ],
 )
-@pytest.mark.quick_cases("0-d", "many vectors")
 def test_a_message_has_few_objects(
     shape: tuple[int, ...], num_arrays: int, objects: int
 ) -> None:
@@ -247,7 +246,6 @@ def forge_arrays(description: Any, headers: bytes = b"", numbers: bytes = b"") -
     return seal(*(x for p in parts for x in (write_varint(len(p)), p)), numbers)
 
 
-@pytest.mark.slow
 @settings(max_examples=200)
 @given(JSON, st.binary(max_size=200), st.binary(max_size=9))
 def test_forged_arrays_are_rejected_or_consistent(
@@ -299,13 +297,6 @@ def test_tied_option_packs_equal_arrays_once() -> None:
         (b" " * (1 << 26), "at most 1048576 bytes"),
     ],
 )
-@pytest.mark.quick_cases(
-    "repeated name",
-    "negative size",
-    "huge size",
-    "too many bytes",
-    "deep nesting",
-)
 def test_forged_descriptions_are_rejected_quickly(
     description: Any, reason: str
 ) -> None:
@@ -356,7 +347,6 @@ def test_forged_messages_are_rejected(change: Any, reason: str) -> None:
         separate(forge_message(change))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("description", "headers"),
     [

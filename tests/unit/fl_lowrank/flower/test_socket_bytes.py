@@ -26,7 +26,6 @@ def list_sent_sizes(content: RecordDict, form: str) -> list[int]:
     [(0, 1), (1, 3), (1, 40_000), (122, 500), (100, 10_000), (2, 3_000_000)],
 )
 @pytest.mark.parametrize("form", ["plain", "cut", "coalesced"])
-@pytest.mark.quick_cases("cut-0-1", "plain-1-40000", "coalesced-122-500")
 def test_all_objects_are_counted(num_arrays: int, size: int, form: str) -> None:
     arrays = {f"w{i}": Array(np.arange(i, i + size, 1.0)) for i in range(num_arrays)}
     content = RecordDict(

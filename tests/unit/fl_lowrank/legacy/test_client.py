@@ -82,7 +82,6 @@ APPS = {
 
 @pytest.mark.parametrize("workflow", [None, DefaultWorkflow()], ids=["fn", "workflow"])
 @pytest.mark.parametrize("name", APPS)
-@pytest.mark.quick_cases("subclass of a DP mod-fn", "fit in a thread-workflow")
 def test_every_placement_of_the_wrapper_completes_all_rounds(name, workflow, caplog):
     make, is_compressed = APPS[name]
     inner = Counting()

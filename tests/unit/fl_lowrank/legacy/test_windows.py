@@ -124,7 +124,6 @@ def test_a_window_gives_the_right_sum_or_none(ranges, seed, data):
 
 
 @pytest.mark.parametrize("modulus_bits", [25, 26, 27, 32, 40])
-@pytest.mark.quick_cases("27")
 def test_the_overflow_that_is_hardest_to_see_is_seen(modulus_bits):
     """One entry is off by the largest power of two that a sum allows."""
     ranges = replace(DEFAULT, modulus_bits=modulus_bits, num_clients=4)

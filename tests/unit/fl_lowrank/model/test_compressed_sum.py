@@ -67,9 +67,6 @@ def summed(sent: dict[str, bytes], *, exact: bool = False) -> dict[str, Tensor]:
 
 
 @pytest.mark.parametrize("spec", [*SPECS, "all"])
-@pytest.mark.quick_cases(
-    "topk(fraction=0.1) >> natural()", 'budget(bytes=900, method="topk")'
-)
 def test_sum_of_messages(spec: str) -> None:
     sent = messages(2 * SPECS if spec == "all" else 5 * [spec])
     expected = [decoded(data) for data in sent.values()]
@@ -84,7 +81,6 @@ def test_sum_of_messages(spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", [x for x in SPECS if "sketch" not in x])
-@pytest.mark.quick_cases("waterfill(ratio=0.2)", "flat(inner=topk(fraction=0.05))")
 def test_scaled_tensors_are_summed_as_they_decode(spec: str) -> None:
     (data,) = messages([spec]).values()
     scales = {"a": 0.5, "b": 0.0, "c": 0.25}
@@ -114,7 +110,6 @@ def test_one_message_is_added_bit_for_bit() -> None:
 
 
 @pytest.mark.parametrize("spec", SPECS)
-@pytest.mark.quick_cases("waterfill(ratio=0.2)")
 def test_norm_equals_the_norm_of_the_decoded_update(spec: str) -> None:
     (data,) = messages([spec]).values()
     sums = UpdateSum(LAYOUT)
@@ -126,7 +121,6 @@ def test_norm_equals_the_norm_of_the_decoded_update(spec: str) -> None:
         assert found == pytest.approx(float(expected), rel=1e-5)
 
 
-@pytest.mark.slow
 def test_a_corrupted_update_is_rejected_or_summed_as_it_decodes() -> None:
     """Bits are flipped under a valid checksum: in tables, values and index sets."""
     sent, rng, num_rejected = list(messages(SPECS).values()), random.Random(5), 0

@@ -30,7 +30,6 @@ def tensors(draw: st.DrawFn, dtype: torch.dtype) -> torch.Tensor:
     "dtype", [torch.float32, torch.float64, torch.float16], ids=str
 )
 @given(data=st.data())
-@pytest.mark.quick_cases("torch.float32")
 def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> None:
     drawn = data.draw(st.lists(tensors(dtype), min_size=1, max_size=3))
     update = {str(i): x for i, x in enumerate(drawn)}
@@ -47,7 +46,6 @@ def test_any_finite_update_encodes(dtype: torch.dtype, data: st.DataObject) -> N
 
 @pytest.mark.parametrize("largest", [1, 3, 40])
 @pytest.mark.parametrize("spec", SPECS)
-@pytest.mark.quick_cases("waterfill(ratio=0.01, nmse=0.01, most=7000)-1")
 def test_step_search_ends_among_subnormal_numbers(spec: str, largest: int) -> None:
     """The search must stop when no float64 value lies between two steps."""
     multiples = np.random.default_rng(0).integers(-largest, largest + 1, 3000)

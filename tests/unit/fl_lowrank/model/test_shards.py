@@ -81,7 +81,6 @@ def test_invalid_shard_size(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
 
 
 @pytest.mark.parametrize("growth", [1.0, 1.1, 2.0])
-@pytest.mark.quick_cases("1.0")
 def test_size_target_holds_for_the_whole_message(
     monkeypatch: pytest.MonkeyPatch, growth: float
 ) -> None:
@@ -97,7 +96,6 @@ def test_size_target_holds_for_the_whole_message(
 
 @pytest.mark.parametrize("growth", [1.0, 2.0])
 @pytest.mark.parametrize("nmse", [1e-4, 0.02, 0.3])
-@pytest.mark.quick_cases("0.0001-1.0")
 def test_error_target_holds_for_the_whole_message(growth: float, nmse: float) -> None:
     update = make_update(growth=growth)
     for spec in (f"waterfill(nmse={nmse})", f"waterfill(bytes=1000, nmse={nmse})"):
@@ -118,7 +116,6 @@ def test_sender_knows_the_error_of_all_shards() -> None:
     assert nmse == pytest.approx(nmse_of(encoded[0], update), rel=0.1)
 
 
-@pytest.mark.slow
 def test_later_messages_encode_each_shard_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -150,7 +147,6 @@ def test_one_large_matrix_is_decomposed_once(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1e25])
-@pytest.mark.quick_cases("1e-30")
 def test_extreme_magnitudes_keep_the_error_bound(scale: float) -> None:
     update = {name: scale * x for name, x in make_update().items()}
     data, _ = ModelCodec("waterfill(nmse=0.1)").encode(update, {}, Rng(0))
@@ -164,7 +160,6 @@ def test_invalid_tensor_is_named() -> None:
         ModelCodec("waterfill(ratio=0.03)").encode(update, {}, Rng(0))
 
 
-@pytest.mark.slow
 def test_threads_do_not_change_the_message() -> None:
     codec, update = ModelCodec("waterfill(ratio=0.03)"), make_update()
     data, _ = codec.encode(update, {}, Rng(0))
@@ -181,7 +176,6 @@ def test_threads_do_not_change_the_message() -> None:
 @pytest.mark.parametrize(
     "spec", ["waterfill(ratio=0.03)", "waterfill(nmse=0.001)", "ecsq(nmse=0.01)"]
 )
-@pytest.mark.quick_cases("waterfill(ratio=0.03)")
 def test_few_tensors_are_in_ram_at_a_time(spec: str) -> None:
     update, alive, most = make_update(), weakref.WeakValueDictionary(), [0]
 
@@ -199,7 +193,6 @@ def test_few_tensors_are_in_ram_at_a_time(spec: str) -> None:
     assert SHARD / 2 < most[0] <= 3 * SHARD
 
 
-@pytest.mark.slow
 def test_sum_of_differently_sharded_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     specs = [
         "waterfill(ratio=0.03)",
@@ -401,7 +394,6 @@ def test_dense_residual_has_no_indices_and_is_decoded_only_by_the_receiver(
     assert encoded.measure_shared_nmse() == pytest.approx(nmse, rel=1e-3)
 
 
-@pytest.mark.slow
 def test_error_does_not_jump_where_the_residual_becomes_dense() -> None:
     update, errors, kinds = make_noisy_update(), list[float](), set[str]()
     for step in 2.5 * 0.98 ** torch.arange(16.0):

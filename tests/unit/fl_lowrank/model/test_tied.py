@@ -29,7 +29,6 @@ def encoded(x: dict[str, Tensor], spec: str | Compressor) -> bytes:
 
 
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
-@pytest.mark.quick_cases("spherical(block=4)")
 def test_every_compressor_sends_tied_tensors_once(compressor: Compressor) -> None:
     x = update(0)
     once = {name: x[name] for name in ("embed", "mid")}
@@ -65,9 +64,6 @@ def test_other_tensors_are_not_tied() -> None:
         pytest.param([1, 1, 0], id="some tied"),
         [0, 1, 1],
     ],
-)
-@pytest.mark.quick_cases(
-    "all tied-*: powersgd(rank=2)", "some tied-waterfill(ratio=0.2)"
 )
 def test_updates_with_and_without_ties_are_summed(spec: str, tied: list[int]) -> None:
     """Some clients may have untied the tensors."""

@@ -41,7 +41,7 @@ def inputs(d: int) -> dict[str, Tensor]:
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32])
-@pytest.mark.parametrize("d", [5, 1000, pytest.param(100_003, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("d", [5, 1000, 100_003])
 def test_largest_matches_a_stable_sort(dtype: torch.dtype, d: int) -> None:
     for name, x in inputs(d).items():
         x = x.to(dtype)
@@ -54,7 +54,6 @@ def test_float64_is_compared_in_full_precision() -> None:
     assert torch.equal(largest(-x, 100), torch.arange(99_900, 100_000))
 
 
-@pytest.mark.slow
 def test_number_of_candidates_is_bounded() -> None:
     """The threshold is a sample entry that is almost never among the top k."""
     d, in_sample = 1 << 20, 1 << 14

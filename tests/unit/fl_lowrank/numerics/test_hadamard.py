@@ -139,7 +139,6 @@ def inputs(d: int) -> dict[str, torch.Tensor]:
 
 
 @pytest.mark.parametrize("d", [2, 7, 11, 64])
-@pytest.mark.quick_cases("2")
 def test_moments_are_within_their_bounds(d: int) -> None:
     """Means of 100 draws, within 5 standard errors (false alarms: 3e-7 per check)."""
     n = window_length(d)

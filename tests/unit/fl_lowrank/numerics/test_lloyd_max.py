@@ -38,7 +38,6 @@ def test_known_values(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3, 5, 16, 63, 64, 255, 256, 257])
-@pytest.mark.quick_cases("64")
 def test_levels_are_the_means_of_their_cells(count: int) -> None:
     """The means are integrated on a grid, whose spacing sets the tolerance."""
     levels = normal_levels(count)

@@ -238,7 +238,6 @@ TEXTS = st.one_of(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=300)
 @given(TEXTS)
 def test_any_string_round_trips_or_is_rejected(text: str) -> None:
@@ -272,7 +271,6 @@ def test_any_string_round_trips_or_is_rejected(text: str) -> None:
     ],
 )
 @pytest.mark.timeout(60)  # a pattern that backtracks executes no lines, but hangs
-@pytest.mark.quick_cases("(", ";", "a: f16;", "1e-", "topk(0.1,")
 def test_repetitive_input_of_maximum_length_takes_linear_work(piece: str) -> None:
     text = (piece * MAX_LENGTH)[:MAX_LENGTH]
     with count_lines() as work:

@@ -124,7 +124,6 @@ def test_rule_names_an_array_unless_it_matches_all_arrays() -> None:
     assert not any(map(Patterns().is_named, names))
 
 
-@pytest.mark.slow
 def test_number_of_calls_is_linear_in_the_number_of_arrays() -> None:
     """Counts calls, because the time of the pairwise product depends on CPU load."""
 

@@ -48,7 +48,6 @@ def distance(found: dict[str, Tensor], expected: dict[str, Tensor]) -> float:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("compressor", "feedback", "tolerance"),
     [
@@ -73,7 +72,6 @@ def test_estimate_converges_to_the_mean_of_constant_updates(
     assert distance(last, expected) < tolerance
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spec", {type(c): str(c) for c in INSTANCES}.values())
 def test_compressed_mean_works_with_any_compressor(spec: str) -> None:
     if "md_" in spec:

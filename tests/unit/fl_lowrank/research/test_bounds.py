@@ -34,7 +34,6 @@ def test_incomplete_beta_where_the_value_itself_underflows() -> None:
 
 @pytest.mark.parametrize("d", [2, 3, 10, 14, 64])
 @pytest.mark.parametrize("alpha", [0.05, 0.2, 0.5, 0.75])
-@pytest.mark.quick_cases("0.05-2", "0.2-10", "0.5-64")
 def test_cap_probability_and_mean_cosine(d: int, alpha: float) -> None:
     p = 0.5 * special.betainc((d - 1) / 2, 0.5, alpha)
     assert bounds.log_cap_probability(d, alpha) == pytest.approx(math.log(p), rel=1e-9)

@@ -63,7 +63,6 @@ class Quadratic:
 
 @pytest.mark.parametrize("d", [1, 2, 7, 60])
 @pytest.mark.parametrize("total", [None, 1.0, 3.5])
-@pytest.mark.quick_cases("None-1", "1.0-60")
 def test_a_separable_quadratic_is_solved_on_the_simplex(
     d: int, total: float | None
 ) -> None:
@@ -125,7 +124,6 @@ def coupled_loss(p: dict[str, Tensor]) -> Tensor:
     return torch.logaddexp(2.0 * (ROWS @ z), torch.zeros(6)).sum() + z.pow(4).sum() / 9
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("per_tensor", [True, False])
 def test_solution_is_as_good_as_grid_search(per_tensor: bool) -> None:
     """Three weights in two tensors. The grid spacing is 0.01 per tensor, else 0.04."""
@@ -187,7 +185,6 @@ def test_solution_is_invariant_to_the_scale_of_the_loss(
     assert gain >= 0.8 * (problem.phi(start) - problem.phi(optimum))
 
 
-@pytest.mark.slow
 def test_more_iterations_never_increase_a_convex_loss() -> None:
     problem = Quadratic(40, key=4)
     values = [

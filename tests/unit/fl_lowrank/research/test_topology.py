@@ -52,7 +52,6 @@ def test_sizes_and_degrees(name: str) -> None:
         assert all(node in graph.neighbours(other) for other in neighbours)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", GRAPHS)
 def test_laplacian_equals_that_of_networkx(name: str) -> None:
     graph = GRAPHS[name][0]

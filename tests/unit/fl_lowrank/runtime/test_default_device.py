@@ -58,7 +58,6 @@ def test_device_context_of_the_app_is_restored() -> None:
 
 @pytest.mark.parametrize("downlink", ["auto", None])
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
-@pytest.mark.quick_cases("Compressed-auto", "legacy-None")
 def test_default_device_and_dtype_do_not_change_a_run(front_end, downlink) -> None:
     def train() -> np.ndarray:
         model = draw_model((96, 64))
@@ -72,7 +71,6 @@ def test_default_device_and_dtype_do_not_change_a_run(front_end, downlink) -> No
     np.testing.assert_allclose(chosen, train(), atol=1e-6)
 
 
-@pytest.mark.slow
 def test_default_device_and_dtype_do_not_change_the_bytes() -> None:
     draws = rng.stream(6)
     update = {"w": draws.normal(30, 20), "b": draws.child(1).normal(30)}

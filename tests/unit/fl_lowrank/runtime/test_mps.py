@@ -56,9 +56,6 @@ UPDATE = {"weight": X, "bias": stream(2).normal(24), "frozen": torch.zeros(5)}
 
 
 @pytest.mark.parametrize("compressor", INSTANCES, ids=str)
-@pytest.mark.quick_cases(
-    "induced(biased=topk(k=9) >> natural(), unbiased=natural_stochastic())"
-)
 def test_every_compressor_encodes_mps_tensors(compressor: Compressor) -> None:
     state = compressor.init(tuple(X.shape))
     expected, _ = compressor.encode(X, state, stream(0))

@@ -63,7 +63,6 @@ def size_and_error(spec: str, x: dict[str, Tensor]) -> tuple[int, float]:
 
 
 @pytest.mark.parametrize("method", ["dither", "topk"])
-@pytest.mark.quick_cases("dither")
 def test_message_fills_but_does_not_exceed_the_budget(method: str) -> None:
     for limit in (120, 500, 2500, 9000):
         size, _ = size_and_error(f'budget(bytes={limit}, method="{method}")', update())
@@ -73,7 +72,6 @@ def test_message_fills_but_does_not_exceed_the_budget(method: str) -> None:
         assert size <= limit
 
 
-@pytest.mark.slow
 def test_waterfill_stays_within_its_byte_budget() -> None:
     """The budget must also cover the message's table of tensors."""
     for limit in range(600, 700, 7):

@@ -315,7 +315,6 @@ class Halves(Compressor):
         return payload.tensor("values").reshape(payload.shape)
 
 
-@pytest.mark.slow
 def test_a_custom_compressor_can_be_checked(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

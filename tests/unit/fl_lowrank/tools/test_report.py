@@ -153,7 +153,6 @@ def test_tables_are_aligned() -> None:
 
 
 @pytest.mark.parametrize("width", [80, 100, 200])
-@pytest.mark.quick_cases("80")
 def test_tables_fit_the_terminal(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
     x = fll.rng.stream(43).normal(64, 2048)
@@ -622,7 +621,6 @@ def test_compressor_option_limits_the_table(
     assert len(lines) == 2 + 2 + len(texts)
 
 
-@pytest.mark.slow
 def test_command_reports_rates_for_a_tensor_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -828,7 +826,6 @@ def test_the_command_prints_before_importing_torch(tmp_path: Path) -> None:
     assert child.stderr == "Loading PyTorch.\n"
 
 
-@pytest.mark.slow
 def test_a_closed_pipe_is_not_an_error() -> None:
     """As in ``python -m fl_lowrank | head``."""
     command = [sys.executable, "-m", "fl_lowrank", "--shape=2", "--compressor=f16()"]

@@ -41,7 +41,6 @@ def test_copy_keeps_the_version_that_it_was_made_from(
 
 
 @pytest.mark.parametrize("name", ["rng.py", "notes.txt"])
-@pytest.mark.quick_cases("rng.py")
 def test_only_an_unchanged_copy_is_replaced(app: Path, name: str) -> None:
     copy = vendor.vendor(app)
     compiled = copy / "__pycache__" / "rng.pyc"  # created when the app runs
@@ -91,7 +90,6 @@ def test_copy_with_windows_line_endings_counts_as_unmodified(app: Path) -> None:
     assert path.read_bytes() == original
 
 
-@pytest.mark.slow
 def test_command_reports_files_that_flower_omits(
     app: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

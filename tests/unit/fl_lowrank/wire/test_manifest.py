@@ -76,7 +76,6 @@ def test_malformed_manifests_are_rejected(fields: object) -> None:
         Manifest.unpack(zlib.compress(json.dumps(fields).encode()))
 
 
-@pytest.mark.slow
 def test_decompression_bomb_is_rejected() -> None:
     with pytest.raises(WireError, match="is malformed"):
         Manifest.unpack(zlib.compress(b" " * (1 << 26)))

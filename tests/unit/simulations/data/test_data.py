@@ -1,3 +1,5 @@
+"""The built-in datasets, and the files that they are read from."""
+
 import gzip
 import os
 import re
@@ -66,7 +68,6 @@ EMBEDDED = {"digits", "dialogues"}
 
 
 @pytest.mark.parametrize("name", [name for name in DATASETS if name not in EMBEDDED])
-@pytest.mark.quick_cases("mnist", "shakespeare")
 def test_missing_files_say_where_to_put_them(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -388,32 +389,10 @@ def test_atlases_at_the_top_are_not_taken_for_the_other_cifar(
 
 
 @needs_data
-@pytest.mark.slow  # 60,000 images of each
-@pytest.mark.parametrize("num_classes", [10, 100])
-def test_real_cifar_is_balanced_and_normalized(num_classes: int) -> None:
-    data = load_dataset(f"cifar{num_classes}")
-    assert data.train_x.shape == (50_000, 3, 32, 32)
-    assert data.test_y.bincount().tolist() == [10_000 // num_classes] * num_classes
-    assert data.train_x.mean(dim=(0, 2, 3)).abs().max() < 1e-3
-    assert data.train_x.std(dim=(0, 2, 3)).tolist() == pytest.approx([1] * 3, abs=1e-3)
-
-
-@needs_data
 @pytest.mark.parametrize("name", LIBSVM_SHAPES)
-@pytest.mark.quick_cases("mushrooms")
 def test_real_libsvm_datasets_have_the_expected_shapes(name: str) -> None:
     num_rows, num_features = LIBSVM_SHAPES[name]
     data = load_dataset(name)
     assert len(data.train_y) + len(data.test_y) == num_rows
     assert data.sample_shape == (num_features,)
     assert data.train_y.unique().tolist() == data.test_y.unique().tolist() == [0, 1]
-
-
-@pytest.mark.slow
-@needs_data
-def test_real_fashion_mnist_is_balanced_and_normalized() -> None:
-    data = load_dataset("fashion-mnist")
-    assert data.train_x.shape == (60_000, 1, 28, 28)
-    assert data.test_y.bincount().tolist() == [1000] * 10
-    assert abs(float(data.train_x.mean())) < 1e-3
-    assert float(data.train_x.std()) == pytest.approx(1, abs=1e-3)

@@ -279,7 +279,6 @@ def test_measured_settings_need_no_download(server, tmp_path):
     assert server.requested == {"cifar-10-python.tar.gz"}
 
 
-@pytest.mark.ci
 @pytest.mark.skipif(REAL_DATA is None, reason=f"{DATA_VARIABLE} names no data folder")
 @pytest.mark.parametrize("name", ["mushrooms", "a9a", "w8a", "phishing", "shakespeare"])
 def test_the_real_files_pass_their_checks(name, server, monkeypatch):

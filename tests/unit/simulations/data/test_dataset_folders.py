@@ -200,7 +200,6 @@ assert listed
 """
 
 
-@pytest.mark.ci
 @posix_only("the test needs permission bits")
 def test_imports_read_no_data_folder_and_forbidden_entries_are_skipped(root):
     write_files(root / "libsvm", {"a9a": ROWS, "a9a.txt": b"", "w8a": b""})

@@ -167,7 +167,6 @@ def test_a_failed_download_starts_again(name, check, download):
     assert server.num_requests == len(RECOVERIES[name]) + 1
 
 
-@pytest.mark.ci
 def test_a_download_starts_again_after_a_timeout(download, monkeypatch):
     monkeypatch.setattr("simulations.data.transfer._TIMEOUT_SECONDS", 1.0)
     defaults = []

@@ -159,7 +159,6 @@ def test_pathological_divides_each_class_by_the_power_law():
 
 
 @pytest.mark.parametrize("alpha", [0.01, 0.001])
-@pytest.mark.quick_cases("0.01")
 def test_a_tiny_alpha_gives_a_partition(alpha):
     for seed in range(5):
         counts = _count_labels(20, alpha=alpha, seed=seed)
@@ -181,7 +180,6 @@ def test_shards_are_equal_and_the_rest_is_named():
 
 
 @pytest.mark.parametrize(("num_clients", "alpha"), [(100, 0.5), (20, 0.001)])
-@pytest.mark.quick_cases("20-0.001")
 def test_an_impossible_draw_by_class_names_the_alternative(num_clients, alpha):
     with pytest.raises(SimulationError, match=r"^.*no draw.*--partition dirichlet\.$"):
         _count_labels(num_clients, scheme="dirichlet-by-class", alpha=alpha)

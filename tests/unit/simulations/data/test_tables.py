@@ -418,7 +418,6 @@ def test_a_table_is_not_hashed_as_code(tmp_path):
     assert hash_user_files({"dataset": f"{tmp_path / 't.csv'}:label"}) == {}
 
 
-@pytest.mark.ci
 def test_the_command_says_how_it_has_read_a_table_and_resumes_only_with_it(simulate):
     table = format_table(100, id=range(100), z=list("uvw"), Churn=["No", "Yes"])
     Path("t.csv").write_text(table)

@@ -98,7 +98,6 @@ def test_a_leftover_sample_does_not_fail_in_batchnorm() -> None:
         train_locally(model, optimizer, x, y, batch_size=1, seed=0)
 
 
-@pytest.mark.slow
 def test_training_learns_and_is_reproducible() -> None:
     data = load_dataset("digits")
     accuracies = []

@@ -57,7 +57,6 @@ def test_the_stored_baseline_and_the_overview_take_names(tmp_path, figures, caps
     assert read_legend(figures["a.png"]) == [NAME]
 
 
-@pytest.mark.ci
 def test_a_renamed_row_keeps_its_place_in_the_tradeoff(tmp_path, figures):
     for row in EXPERIMENTS["tradeoff"].runs({}, None):
         write_row(tmp_path, row.setting, {0: 0.5}, uplink=row.settings.uplink)
@@ -71,7 +70,6 @@ def test_a_renamed_row_keeps_its_place_in_the_tradeoff(tmp_path, figures):
     assert set(points[:3]) == {"compact", NAME, "precise"}
 
 
-@pytest.mark.ci
 def test_a_decentralised_name_is_no_file_name(tmp_path, figures):
     task = {"model": "logistic", "epochs": 1, "train_samples": 200, "batch_size": 8}
     out = str(tmp_path / "own" / "seed-0")

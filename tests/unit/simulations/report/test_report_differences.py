@@ -52,7 +52,6 @@ def test_language_models_differ_in_loss(tmp_path, figures):
     ("counts", "is_shown"),
     [((30, 10, 0), False), pytest.param((31, 10, 0), True, id="unequal"), ((), False)],
 )
-@pytest.mark.quick_cases("unequal")
 def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figures):
     write_row(tmp_path, "run", {0: 0.9}, counts=counts)
     text, _ = report(tmp_path)
@@ -69,7 +68,6 @@ def test_unequal_classes_show_balanced_accuracy(counts, is_shown, tmp_path, figu
         ("mine.py:Mine", "--lr 0.5"),
     ],
 )
-@pytest.mark.quick_cases("fedadam---lr 0.5, --server-lr 1")
 def test_a_run_that_fails_to_learn_names_its_rates(strategy, rates, tmp_path, figures):
     write_row(tmp_path, "run", {0: 0.9}, counts=(9, 1), strategy=strategy, lr=0.5)
     text, _ = report(tmp_path)
@@ -116,7 +114,6 @@ def test_users_text_stays_text(tmp_path):
 
 
 @pytest.mark.parametrize("step", [1, -1])
-@pytest.mark.quick_cases("1")
 def test_the_baseline_and_the_default_keep_their_colors(step, tmp_path, figures):
     uplinks = [PLAIN, "auto", *(f"svd(rank={rank})" for rank in range(1, 6))]
     for uplink in uplinks[::step]:
@@ -131,7 +128,6 @@ def test_the_baseline_and_the_default_keep_their_colors(step, tmp_path, figures)
 @pytest.mark.parametrize(
     ("counts", "scale"), [((), 1), pytest.param((9, 1), 0.5, id="unequal")]
 )
-@pytest.mark.quick_cases("unequal")
 def test_the_tradeoff_has_one_line_per_family(counts, scale, tmp_path, figures):
     for i, run in enumerate(EXPERIMENTS["tradeoff"].runs({}, None)):
         more = {"size": (i + 1) * 500_000, "uplink": run.settings.uplink}

@@ -128,7 +128,6 @@ def test_the_network_ratio_is_relative_to_plain_flower(stored):
 
 
 @pytest.mark.parametrize("fraction", [0.0, 1.0])
-@pytest.mark.quick_cases("0.0")
 def test_a_tiny_uncompressed_model_has_the_network_ratio_one(fraction, tmp_path):
     task = {"model": "logistic", "train_samples": 60, "num_rounds": 2, "uplink": "none"}
     settings = Settings(**task, fraction_evaluate=fraction, out=str(tmp_path))

@@ -46,7 +46,6 @@ def _write_run(
     ],
 )
 @pytest.mark.usefixtures("figures")
-@pytest.mark.quick_cases("one evaluation")
 def test_the_caption_counts_the_averaged_evaluations(runs, caption, tmp_path) -> None:
     for number, accuracies in enumerate(runs):
         _write_run(tmp_path / str(number) / "seed-0", accuracies)
@@ -105,7 +104,6 @@ def test_summary_uses_only_rounds_that_all_seeds_evaluated(tmp_path: Path) -> No
     assert summary.bytes_up == 400
 
 
-@pytest.mark.slow
 def test_curves_of_any_length_are_drawn_without_warnings(tmp_path: Path) -> None:
     panels = []
     for num_points in (1, 12, 13):
@@ -161,7 +159,6 @@ def test_the_overview_picture_is_written(hours: float, tmp_path: Path) -> None:
     assert imread(tmp_path / "new" / "a.png").std() > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "names", [[f"fedbuff-compressed-{i}" for i in range(6)], ["a-b" * 60]]
 )
@@ -172,7 +169,6 @@ def test_a_legend_stays_inside_a_narrow_picture(names, tmp_path: Path) -> None:
     assert (imread(tmp_path / "a.png")[:, [0, -1]] == 1.0).all()  # white at both edges
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("accuracies", "expected"),
     [([0.1, 0.2, 0.5, 0.95], "after 3 rounds."), ([0.1, 0.95], "after 1 round.")],

@@ -73,7 +73,6 @@ def test_the_files_fit_a_column_whatever_the_names_and_the_style(tmp_path):
     assert (picture[[0, -1]] == 1).all()
 
 
-@pytest.mark.ci
 def test_a_long_legend_does_not_shrink_the_panel():
     heights = []
     for names in ["a"], [f"{SPEC} {i}" for i in range(20)]:
@@ -83,7 +82,6 @@ def test_a_long_legend_does_not_shrink_the_panel():
     assert heights[1] == pytest.approx(heights[0], rel=0.02)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("low", [0.00021, 2.1, 210])
 @pytest.mark.parametrize("factor", [1.5, 6, 60, 500, 1e5])
 def test_the_ticks_do_not_touch(low, factor):

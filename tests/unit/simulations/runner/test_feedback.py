@@ -38,7 +38,6 @@ def test_the_users_own_choice_stays(simulate):
     assert 'feedback="ef" cannot be used with' in output
 
 
-@pytest.mark.ci
 def test_a_size_is_fitted_without_feedback(simulate):
     simulate(f"{TASK} --uplink randk(fraction=?) --uplink-bytes 500")
     (row,) = load_results("runs/a")

@@ -1,6 +1,5 @@
 """The device is chosen on purpose, clients are spread over the GPUs, and both show."""
 
-import json
 import os
 import re
 from contextlib import nullcontext
@@ -153,7 +152,6 @@ def test_full_and_unusable_gpus_are_hidden(have, monkeypatch):
         pytest.param("7.0", {"ROCR": "4,5,6"}, ["2", "1"], id="ROCR"),
     ],
 )
-@pytest.mark.quick_cases("HIP", "ROCR")
 def test_ray_sees_the_chosen_amd_gpus(
     hip_version, variables, expected, have, monkeypatch
 ):
@@ -247,10 +245,6 @@ def plan(monkeypatch, tmp_path):
         ("--num-clients 1 --num-gpus-per-client 2", 2, 0.5),
     ],
 )
-@pytest.mark.quick_cases(
-    "--num-clients 100 --strategy fedbuff --concurrency 8-4-2",
-    "--num-clients 4 --num-gpus-per-client 0.2-4-1",
-)
 def test_ray_gets_no_spare_actors(flags, num_gpus, per_gpu, have, plan, capsys):
     have(Machine(12, [40 * GB] * 4 + [0]))
     _, placement, visible = plan(*flags.split())
@@ -295,7 +289,6 @@ def create_settings(folder: Path, *flags: str):
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedbuff"])
 @pytest.mark.usefixtures("figures")
-@pytest.mark.quick_cases("fedbuff")
 def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, capsys):
     flags = "--model", "logistic", "--strategy", strategy, "--buffer-size", "2"
     train_over_loopback(2, create_settings(tmp_path, *flags))
@@ -306,7 +299,6 @@ def test_the_result_files_and_the_report_name_the_devices(strategy, tmp_path, ca
 
 # The simulated GPU does copy into its tensors, although they seem to be on `meta`.
 @pytest.mark.filterwarnings("ignore:.*copying from a non-meta parameter")
-@pytest.mark.quick_cases("gpu")
 @pytest.mark.parametrize("server", [torch.device("cpu"), GPU], ids=["cpu", "gpu"])
 def test_the_log_names_the_devices_once(server, tmp_path, monkeypatch, caplog):
     caplog.set_level("INFO", "flwr")
@@ -340,46 +332,6 @@ def test_one_client_without_gpu_memory_ends_the_run(tmp_path, monkeypatch):
         train_over_loopback(2, create_settings(tmp_path))
     with pytest.raises(SimulationError, match=r"GPU memory: .* with --num-jobs 1,"):
         raise_recorded_error(tmp_path, "--num-jobs 1")
-
-
-@pytest.mark.slow
-def test_a_folder_without_a_device_resumes_on_any(tmp_path):
-    flags = [*SMALL, "--engine", "loopback", "--out", str(tmp_path), "--name", "run"]
-    assert main(flags) == 0
-    path = tmp_path / "run" / "config.json"
-    config = json.loads(path.read_text())
-    del config["run_config"]["device"]
-    path.write_text(json.dumps(config))
-    assert main([*flags, "--resume", "--device", "cpu", "--num-rounds", "2"]) == 0
-    assert len(RunFolder(path.parent).read_rounds()) == 3
-    assert "earlier" not in json.loads(path.read_text())
-
-
-#: A sitecustomize by which each process that trains leaves its GPUs in a file.
-WATCH = """
-import os, pathlib, sys
-
-def watch(event, arguments):
-    if event == "import" and arguments[0] == "fl_lowrank.simulations.local.training":
-        seen = pathlib.Path(__file__).with_name(f"{os.getpid()}.gpus")
-        seen.write_text(os.environ["CUDA_VISIBLE_DEVICES"])
-
-if "default_worker.py" in " ".join(sys.orig_argv):
-    sys.addaudithook(watch)
-"""
-
-
-@pytest.mark.slow(minutes=1)
-def test_ray_spreads_the_clients_over_two_logical_gpus(tmp_path, have, monkeypatch):
-    """Four cores, but the memory of each GPU allows only one client."""
-    have(Machine(4, [5 * GB, 5 * GB]))
-    (tmp_path / "sitecustomize.py").write_text(WATCH)
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    monkeypatch.setenv("RAY_OVERRIDE_RESOURCES", '{"CPU": 4}')
-    monkeypatch.setenv(devices.VISIBLE_GPUS, "6,7")  # no usual machine has them
-    flags = ["--num-clients", "6", *SMALL[2:], "--out", str(tmp_path), "--name", "run"]
-    assert main(flags) == 0
-    assert sorted(path.read_text() for path in tmp_path.glob("*.gpus")) == ["6", "7"]
 
 
 def test_a_survey_that_finds_no_gpu_rejects_a_share(have):

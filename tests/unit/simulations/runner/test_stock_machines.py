@@ -14,7 +14,7 @@ from simulations.runner.arguments import read_arguments
 from simulations.runner.local import count_cores, make_socket_folder
 from simulations.runner.parallel import process_context
 from tests.support.platforms import posix_only
-from tests.support.simulation_runs import REPOSITORY, run
+from tests.support.simulation_runs import REPOSITORY
 
 pytestmark = posix_only("Unix sockets and make")
 
@@ -64,25 +64,6 @@ def test_sockets_fit_despite_a_long_temporary_folder(long_folder):
 def test_the_plotting_backend_of_a_notebook_is_ignored():
     command = [sys.executable, "-c", "import simulations, matplotlib"]
     subprocess.run(command, cwd=REPOSITORY, env=os.environ | NOTEBOOK, check=True)
-
-
-@pytest.mark.slow(minutes=1)
-@pytest.mark.usefixtures("one_core")
-def test_ray_runs_in_a_notebook_on_a_cluster(tmp_path, long_folder):
-    flags = [
-        "--num-clients",
-        "2",
-        "--num-rounds",
-        "1",
-        "--train-samples",
-        "60",
-        "--name",
-        "a",
-    ]
-    ended = run(tmp_path, *flags, environment=NOTEBOOK | {"TMPDIR": str(long_folder)})
-    assert ended.exit_code == 0, ended
-    assert "round 1/1" in ended.stdout
-    assert "\x1b[2K" not in ended.stdout  # a notebook cannot redraw lines
 
 
 @pytest.fixture

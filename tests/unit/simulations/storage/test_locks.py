@@ -138,7 +138,6 @@ def test_a_claim_that_is_replaced_while_it_is_read_still_counts(tmp_path, monkey
         assert check_unclaimed(tmp_path, [tmp_path / "b"]) == {tmp_path / "a": {}}
 
 
-@pytest.mark.ci
 def test_without_locks_a_command_passes_a_stale_claim_and_warns_once(
     tmp_path, monkeypatch, capsys
 ):

@@ -45,7 +45,6 @@ def test_noise_on_statistics_stays(linear):
 
 
 @pytest.mark.parametrize("cls", [FedAdam, FedAvgM, FedMedian, DiLoCo])
-@pytest.mark.quick_cases("FedAdam", "DiLoCo")
 def test_built_in_strategies_return_the_mean_of_statistics(cls):
     arrays = run(cls(fraction_evaluate=0.0))
     np.testing.assert_array_equal(arrays[MEAN], TRAINED[MEAN])

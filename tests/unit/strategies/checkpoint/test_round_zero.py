@@ -47,7 +47,6 @@ def submit(inner, path, value, grid_type=LoopbackGrid, num_rounds=2):
 
 
 @pytest.mark.parametrize("make", STRATEGIES.values(), ids=STRATEGIES)
-@pytest.mark.quick_cases("FedAvg")
 def test_the_new_initial_model_is_used(make, tmp_path, caplog):
     caplog.set_level(logging.INFO, "flwr")
     path = tmp_path / "run.ckpt"

@@ -67,7 +67,6 @@ class Optimizing(FedAvg):
         self.losses[number] += loss.item()
 
 
-@pytest.mark.slow  # the first optimizer imports much of PyTorch
 def test_server_optimizer_continues_after_resuming() -> None:
     first, resumed = Optimizing(), Optimizing()
     state = InnerState(first)

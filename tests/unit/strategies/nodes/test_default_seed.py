@@ -43,7 +43,6 @@ def list_sampled(inner, num_rounds=3, *, state=None, **settings):
 
 
 @pytest.mark.parametrize("make", [sampling, buffered])
-@pytest.mark.quick_cases("sampling")
 def test_the_global_seed_decides_the_sample(make):
     first = list_sampled(make(), state=1)
     next_day = list_sampled(make())
@@ -77,7 +76,6 @@ def test_a_resumed_run_keeps_the_drawn_seed(tmp_path):
     assert before + list_sampled(sampling(), 4, state=2, resume=path) == whole
 
 
-@pytest.mark.ci
 def test_a_checkpoint_without_a_seed_resumes_with_seed_0(tmp_path):
     path = tmp_path / "run.ckpt"
     run = partial(list_sampled, downlink=None)
@@ -117,7 +115,6 @@ def run_paired(grid):
 @pytest.mark.parametrize(
     "run", [run_without_uplink, run_over_wrapped_grid, run_own_loop, run_paired]
 )
-@pytest.mark.quick_cases("run_paired")
 def test_a_run_that_samples_as_flower_does_draws_no_seed(run):
     def find_final_state(function):
         grid = LoopbackGrid(quadratic_app(), NUM_NODES)

@@ -81,7 +81,6 @@ class PullingGrid(DirectGrid):
     ("silent", "nodes"), [((), [0, 1, 2]), pytest.param((11,), [0, 2], id="one silent")]
 )
 @pytest.mark.parametrize("front_end", ["Compressed", "own start", "CompressedGrid"])
-@pytest.mark.quick_cases("own start-one silent")
 def test_every_answering_node_is_aggregated(front_end, silent, nodes):
     grid = DirectGrid(quadratic_app(), silent)
     strategy = FedAvg() if front_end == "Compressed" else WaitingLoop()

@@ -46,7 +46,6 @@ def run(
     return strategy, result.arrays["w"].data
 
 
-@pytest.mark.ci
 def test_sampling_depends_on_the_seed_but_not_on_node_ids() -> None:
     first, model = run()
     again, same_model = run(grid_seed=77, state=99)
@@ -57,7 +56,6 @@ def test_sampling_depends_on_the_seed_but_not_on_node_ids() -> None:
     assert model != other_model
 
 
-@pytest.mark.ci
 def test_the_order_of_arrival_does_not_matter() -> None:
     models = set()
     for faults in (None, RandomFaults(seed=1), RandomFaults(seed=2)):
@@ -103,7 +101,6 @@ def test_the_global_random_state_is_restored_after_an_error() -> None:
     assert random.getstate() == before
 
 
-@pytest.mark.slow
 def test_waiting_for_nodes_ends_with_an_error() -> None:
     strategy = Compressed(
         FedAvg(min_available_nodes=5), UPLINK, node_timeout=0.6, seed=0
@@ -115,7 +112,6 @@ def test_waiting_for_nodes_ends_with_an_error() -> None:
     assert time.monotonic() - begin < 30.0
 
 
-@pytest.mark.slow
 def test_waiting_ends_when_enough_nodes_have_connected() -> None:
     strategy = Compressed(
         FedAvg(min_available_nodes=4), UPLINK, node_timeout=60.0, seed=0

@@ -51,7 +51,6 @@ def count_requests(grid: LoopbackGrid) -> Counter[int]:
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])
-@pytest.mark.quick_cases("False")
 def test_the_same_clients_train_as_when_all_register(asynchronous: bool) -> None:
     runs = []
     for node_configs in (None, [{}] * NUM_NODES):  # with configs, each node is asked

@@ -182,7 +182,6 @@ def test_decentralised_strategies_reject_unmatched_patterns() -> None:
         ("", []),
     ],
 )
-@pytest.mark.quick_cases("text-ef21", "number-plain")
 def test_clients_are_evicted_by_name(
     feedback: str, names: Any, expected: list[str], tmp_path: Path
 ) -> None:

@@ -47,7 +47,6 @@ def test_a_size_near_the_limit_is_accepted(bits, passes):
 @pytest.mark.parametrize(
     "spec", ["waterfill(ratio=0.01, nmse=0.003, most=24750)", "waterfill(bytes=24750)"]
 )
-@pytest.mark.quick_cases("waterfill(ratio=0.01, nmse=0.003, most=24750)")
 def test_a_size_that_the_user_has_written_is_never_exceeded(spec):
     for seed in range(3):
         data, _ = ModelCodec(spec).encode(draw_update(seed), {}, Rng(0))

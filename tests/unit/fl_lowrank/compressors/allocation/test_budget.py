@@ -39,7 +39,6 @@ def size(compressor: fll.Compressor, x: torch.Tensor) -> int:
     return len(fll.pack(compressor.encode(x, {}, RNG)[0]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["dither", "topk"])
 def test_messages_fit_the_budget_and_error_falls_as_it_grows(method: str) -> None:
     for name, x in tensors().items():

@@ -50,7 +50,6 @@ def ranks(payload: Payload) -> list[int]:
 
 
 @pytest.mark.parametrize("ratio", [0.01, 0.05, 0.3])
-@pytest.mark.quick_cases("0.01")
 def test_messages_meet_the_size_target(ratio: float) -> None:
     for x in (low_rank(200, 300, 4), RNG.normal(60_000), RNG.normal(250, 240) ** 5):
         payload, state = Waterfill(ratio=ratio).encode(x, {}, RNG)
@@ -75,7 +74,6 @@ def test_a_given_step_sends_tiny_matrices_without_factors() -> None:
     assert list_factorized(Waterfill(nmse=0.02)) == [[200, 300], [30, 50], [20, 50]]
 
 
-@pytest.mark.ci
 def test_low_rank_plus_noise_meets_the_size_target() -> None:
     """The noise has a flat spectrum, so a few components predict the size badly."""
     x = RNG.child("l").normal(3072, 8) @ RNG.child("r").normal(8, 768)
@@ -96,7 +94,6 @@ def test_shard_of_exactly_low_rank_is_encoded_without_a_warning(seed: int) -> No
     assert error(x, fll.decode(payload)) < 1e-9
 
 
-@pytest.mark.slow
 def test_residual_of_a_wide_matrix_is_sent_entrywise() -> None:
     """Low-rank factors alone would lose half of the noise, or need a very high rank."""
     draw = RNG.child("wide")
@@ -233,7 +230,6 @@ def test_shared_step_allocates_bytes_to_large_updates() -> None:
     assert error(update["dense.weight"], decoded["dense.weight"]) < 0.05
 
 
-@pytest.mark.slow
 def test_size_target_holds_while_tracking_a_model_for_many_rounds() -> None:
     """The residual has full rank, so the size is not monotonic in the step."""
     model, reference = torch.zeros(2, 160, 400)
@@ -292,7 +288,6 @@ def test_relative_steps_treat_tensors_of_any_scale_alike() -> None:
 
 
 @pytest.mark.parametrize("nmse", [0.001, 0.05, 0.3])
-@pytest.mark.quick_cases("0.05")
 def test_messages_meet_the_error_target(nmse: float) -> None:
     for x in (low_rank(200, 300, 4), RNG.normal(60_000), RNG.normal(250, 240) ** 5):
         payload, state = Waterfill(nmse=nmse).encode(x, {}, RNG)
@@ -315,7 +310,6 @@ def test_finer_step_wins_between_size_and_error_targets() -> None:
 @pytest.mark.parametrize(
     "shape", [(1_000_000, 3), pytest.param((3, 1_000_000), id="three rows")]
 )
-@pytest.mark.quick_cases("three rows")
 def test_the_encoder_knows_its_error_on_long_matrices(shape: tuple[int, int]) -> None:
     x = RNG.normal(shape[0], 1) @ RNG.child(1).normal(1, shape[1])
     x = x / x.std() + 0.045 * RNG.child(2).normal(*shape)
@@ -334,7 +328,6 @@ def test_a_coarser_step_sends_less() -> None:
     assert found == sorted(found, reverse=True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "compressor", [Waterfill(step=0.7), Waterfill(overall=0.7), Waterfill(nmse=0.1)]
 )
@@ -466,7 +459,6 @@ def test_the_error_target_holds_if_the_sample_misses_all_changed_rows() -> None:
 
 
 @pytest.mark.parametrize("noise", [0.4, 1.0])
-@pytest.mark.quick_cases("0.4")
 def test_the_size_is_met_quickly_where_entries_start_to_be_sent(noise, monkeypatch):
     """A downlink delta has a low rank, plus the bounded error of the initial model."""
     calls, quantize = [], JointQuantizer.quantize

@@ -18,7 +18,6 @@ def test_induced_has_no_guarantee_if_the_biased_part_has_none() -> None:
     assert isinstance(c.guarantee((9, 9)), NoGuarantee)
 
 
-@pytest.mark.slow
 def test_induced_attains_its_variance_bound() -> None:
     """The variance of randk is the same for any residual.
 
@@ -31,7 +30,6 @@ def test_induced_attains_its_variance_bound() -> None:
     assert 0.0 <= sigma < 0.05
 
 
-@pytest.mark.slow
 def test_induced_is_unbiased() -> None:
     """400 draws of 50 entries at 5 sigma; the false-alarm rate is 3e-5."""
     x = fll.rng.stream(60).normal(50).double()

@@ -97,7 +97,6 @@ def test_topk_then_natural_stochastic_attains_its_bound() -> None:
     assert sigma < 1e-3
 
 
-@pytest.mark.slow
 def test_randk_then_natural_stochastic_attains_its_bound() -> None:
     """200 draws at 5 sigma; the false-alarm rate is 6e-7."""
     x = 4 / 3 * signs(1000)
@@ -154,7 +153,6 @@ def test_by_size_dispatches_on_tensor_size() -> None:
         BySize(threshold=-1, small=F16(), large=F16())
 
 
-@pytest.mark.slow
 def test_chained_compressors_draw_independent_random_numbers() -> None:
     """A shared stream would correlate positions and rounding; 200 draws at 5 sigma."""
     x = 1.5 * torch.ones(100)

@@ -102,7 +102,6 @@ def test_checksum_detects_every_mutation() -> None:
                 fll.unpack(corrupted, expect)
 
 
-@pytest.mark.slow
 def test_every_truncated_message_is_rejected() -> None:
     for data, expect in valid_messages():
         body = open_sealed(data).take()

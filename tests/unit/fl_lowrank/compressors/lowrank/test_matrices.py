@@ -38,7 +38,6 @@ def test_svd_is_the_optimal_approximation(shape: tuple[int, int]) -> None:
 @pytest.mark.parametrize(
     "shape", [pytest.param((32, 32), id="square"), (20, 48), (48, 20)]
 )
-@pytest.mark.quick_cases("square-powersgd(rank=4)")
 def test_random_start_attains_the_bound_on_a_flat_spectrum(
     compressor: Compressor, shape: tuple[int, int]
 ) -> None:
@@ -94,7 +93,6 @@ def test_warm_started_powersgd_converges_to_the_optimum() -> None:
     "shape", [pytest.param((32, 32), id="square"), (20, 48), (48, 20)]
 )
 @pytest.mark.parametrize("num_iterations", [1, 3])
-@pytest.mark.quick_cases("1-square")
 def test_powersgd_replaces_a_stale_warm_start(
     shape: tuple[int, int], num_iterations: int
 ) -> None:
@@ -175,7 +173,6 @@ def test_zero_rows_and_columns_stay_zero(compressor: Compressor) -> None:
 @pytest.mark.parametrize(
     "shape", [(1000, 10), (10, 1000), pytest.param((16, 3, 5, 5), id="convolution")]
 )
-@pytest.mark.quick_cases("convolution-rsvd(rank=4)")
 def test_bound_holds_for_tall_wide_and_convolution_shapes(
     compressor: Compressor, shape: tuple[int, ...]
 ) -> None:

@@ -41,9 +41,6 @@ SHAPES: list[Shape] = [(64, 48), (30, 100), (100, 30), (16, 3, 5, 5), (960,)]
 
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("cls", [Svd, Rsvd, PowerSgd, Atomo, LowRankUnbiased])
-@pytest.mark.quick_cases(
-    "Svd-(64, 48)", "Rsvd-(100, 30)", "PowerSgd-(960,)", "LowRankUnbiased-(30, 100)"
-)
 def test_rank_is_the_largest_that_fits_the_budget(
     cls: type[Ranked], shape: Shape
 ) -> None:
@@ -80,13 +77,6 @@ def test_svd_by_energy_selects_the_smallest_sufficient_rank(
 @pytest.mark.parametrize("iterations", [0, 1])
 @pytest.mark.parametrize("share", [0.3, 0.9, 0.9999])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-@pytest.mark.quick_cases(
-    "(64, 48)-0.3-0",
-    "(30, 100)-0.3-1",
-    "(100, 30)-0.9-0",
-    "(16, 3, 5, 5)-0.9-1",
-    "(960,)-0.9999-0",
-)
 def test_rsvd_retains_the_energy_in_every_message(
     shape: Shape, share: float, iterations: int
 ) -> None:
@@ -207,7 +197,6 @@ def test_guarantees_declared_for_compressed_factors() -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("square", [0.01, 0.3])
 def test_atomo_with_coded_factors_stays_below_its_second_moment(square: float) -> None:
     """100 draws at 5 sigma, on a flat and on a steep spectrum."""

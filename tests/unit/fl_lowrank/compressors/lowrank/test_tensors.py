@@ -58,13 +58,6 @@ def test_tensor_shape_splits_dimensions(shape: Shape, order: int, view: Shape) -
 @pytest.mark.parametrize("cls", FORMATS)
 @pytest.mark.parametrize("order", [2, 3, 4])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-@pytest.mark.quick_cases(
-    "(16, 8, 3, 3)-2-Tucker",
-    "(40, 24)-2-TensorTrain",
-    "(24, 40)-3-Tucker",
-    "(960,)-3-TensorTrain",
-    "(7, 11, 13)-4-Tucker",
-)
 def test_every_message_meets_the_accuracy(
     cls: type[TensorFormat], shape: Shape, order: int
 ) -> None:
@@ -96,13 +89,6 @@ def test_smooth_tensors_need_few_values(cls: type[TensorFormat], shape: Shape) -
 @pytest.mark.parametrize("cls", FORMATS)
 @pytest.mark.parametrize("rank", [1, 2, 5])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
-@pytest.mark.quick_cases(
-    "(16, 8, 3, 3)-1-Tucker",
-    "(40, 24)-1-TensorTrain",
-    "(24, 40)-2-Tucker",
-    "(960,)-2-TensorTrain",
-    "(7, 11, 13)-5-Tucker",
-)
 def test_fixed_ranks_meet_the_declared_bound(
     cls: type[TensorFormat], shape: Shape, rank: int
 ) -> None:

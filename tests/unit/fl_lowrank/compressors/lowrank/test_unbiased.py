@@ -42,7 +42,6 @@ def test_hartley_is_orthonormal_and_its_own_inverse(n: int) -> None:
     assert torch.allclose(h @ h, torch.eye(n, dtype=torch.float64), atol=1e-12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 5])
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_the_second_moment_is_n_over_r_for_every_input(shape: Shape, rank: int) -> None:
@@ -141,7 +140,6 @@ def test_zero_singular_values_have_probability_zero() -> None:
     assert probabilities(0 * values, 3).tolist() == [0.0, 0.0, 0.0, 0.0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("decay", [0.0, 0.5, 1.0, 4.0])
 def test_systematic_sampling_matches_size_and_probabilities(decay: float) -> None:
     """Over 1,024 evenly spaced offsets, each position has its stated frequency."""
@@ -157,7 +155,6 @@ def test_systematic_sampling_matches_size_and_probabilities(decay: float) -> Non
 
 
 @pytest.mark.parametrize("decay", [0.0, 0.5, 2.0])
-@pytest.mark.quick_cases("0.0")
 def test_atomo_second_moment_matches_the_closed_form(decay: float) -> None:
     """The moment is ``sum s^2 / p``, or min(m, n) / r for a flat spectrum.
 

@@ -42,7 +42,6 @@ def inputs(d: int) -> dict[str, Tensor]:
 
 @pytest.mark.parametrize("nmse", [1e-6, 1e-3, 0.05, 0.4, 0.9])
 @pytest.mark.parametrize("d", [1, 2, 63, 4000, D])
-@pytest.mark.quick_cases("1-1e-06", "2-0.05", "63-0.9", "200000-0.001")
 def test_error_is_at_most_nmse_for_any_input(nmse: float, d: int) -> None:
     for name, x in inputs(d).items():
         assert error(x, send(Ecsq(nmse=nmse), x)) <= nmse * (1 + 1e-6), name
@@ -51,13 +50,6 @@ def test_error_is_at_most_nmse_for_any_input(nmse: float, d: int) -> None:
 @pytest.mark.parametrize("nmse", [1e-4, 0.02, 0.1, 0.4, 0.8])
 @pytest.mark.parametrize("name", ["normal", "student", "laplace"])
 @pytest.mark.parametrize("d", [20_000, D])
-@pytest.mark.quick_cases(
-    "20000-normal-0.0001",
-    "20000-student-0.1",
-    "20000-laplace-0.8",
-    "200000-student-0.02",
-    "200000-laplace-0.4",
-)
 def test_error_is_within_1_percent_of_nmse(nmse: float, name: str, d: int) -> None:
     """Only smooth distributions qualify: the error jumps if a few entries dominate."""
     x = inputs(d)[name]
@@ -125,7 +117,6 @@ def test_few_distinct_magnitudes_need_few_bits() -> None:
     ("nmse", "most"),
     [(0.02, 1.12), (0.05, 1.15), (0.1, 1.18), (0.2, 1.25), (0.4, 1.36)],
 )
-@pytest.mark.quick_cases("0.4-1.36")
 def test_gaussian_rate_is_close_to_the_shannon_bound(nmse: float, most: float) -> None:
     """At high rates the excess is a quarter bit per entry (Gish and Pierce, 1968)."""
     x = inputs(D)["normal"]

@@ -46,7 +46,6 @@ def worst_inputs(d: int) -> dict[str, Tensor]:
     return dict(zip(("one", "two", "half", "powers", "normal"), x, strict=True))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("form", "d", "draws"),
     [
@@ -71,7 +70,6 @@ def test_error_and_size_are_within_limits_at_integer_rates(
     ("bits", "contractive"),
     [(0.1, 0.9363), (0.5, 0.6817), (1.3, 0.2752), (1.5, 0.2152), (2.5, 0.0647)],
 )
-@pytest.mark.quick_cases("1.5-0.2152")
 def test_error_and_size_match_theory_at_fractional_rates(
     bits: float, contractive: float
 ) -> None:
@@ -106,7 +104,6 @@ def test_fractional_rate_mixes_two_codebook_sizes() -> None:
 
 @pytest.mark.parametrize("bits", [1, 1.5, 2, 4])
 @pytest.mark.parametrize("d", [1, 2, 7, 64, 1009])
-@pytest.mark.quick_cases("1-1", "2-4", "64-2")
 def test_the_inner_product_with_x_is_exact(bits: float, d: int) -> None:
     """``<C(x), x> = |x|^2`` holds for every message with at least one bit per entry."""
     for name, x in worst_inputs(d).items():
@@ -117,7 +114,6 @@ def test_the_inner_product_with_x_is_exact(bits: float, d: int) -> None:
 
 
 @pytest.mark.parametrize("bits", [0.4, 1, 1.5, 2.5])
-@pytest.mark.quick_cases("1.5")
 def test_the_contractive_scale_is_the_projection(bits: float) -> None:
     """The error is orthogonal to the decoded vector, so the squared norms add up."""
     for d in (1, 2, 7, 300):
@@ -140,7 +136,6 @@ def test_levels_are_the_nearest_ones() -> None:
     assert int((payload.tensor("coarse") != nearest).sum()) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bits", [0.3, 1, 1.3, 3])
 @pytest.mark.parametrize("d", [1, 2, 7, 23])
 def test_contraction_bound_holds_on_the_worst_inputs(bits: float, d: int) -> None:
@@ -178,7 +173,6 @@ def test_two_entries_are_biased() -> None:
         assert torch.allclose(y, torch.tensor([5 / 3, 5 / 3]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bits", [0.5, 1.0])
 def test_no_bias_is_found_for_many_entries(bits: float) -> None:
     """60 independent pairs at 5 standard errors; each false-alarm rate is 6e-7."""

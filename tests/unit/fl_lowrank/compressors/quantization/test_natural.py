@@ -21,7 +21,6 @@ def test_natural_bound_is_attained_at_three_halves(exponent: int) -> None:
 
 
 @pytest.mark.parametrize("exponent", [-140, -126, 0, 99])
-@pytest.mark.quick_cases("-140")
 def test_natural_stochastic_bound_is_attained_at_four_thirds(exponent: int) -> None:
     """60 draws of 3000 entries at 5 sigma; the false-alarm rate is 6e-7."""
     x = signs(3000) * math.ldexp(4 / 3, exponent)

@@ -78,7 +78,6 @@ def test_declared_variance_is_below_the_published_bound(levels: int, d: int) -> 
 
 
 @pytest.mark.parametrize("levels", [1, 4, 9])
-@pytest.mark.quick_cases("1")
 def test_variance_is_at_most_declared(levels: int) -> None:
     """20 draws at 5 sigma."""
     d = 2000
@@ -121,7 +120,6 @@ def test_stochastic_rounding_has_the_unbiased_probability(share: float) -> None:
 
 
 @pytest.mark.parametrize("magnitude", [1e-44, 1e-30, 1e30, 3e37])
-@pytest.mark.quick_cases("1e-44")
 def test_variance_bound_holds_at_extreme_magnitudes(magnitude: float) -> None:
     """The norm may overflow float32, and subnormal values may lose their last bit.
 

@@ -78,7 +78,6 @@ def test_decoded_tensor_matches_the_definition(
         torch.testing.assert_close(y, expected, rtol=1e-6, atol=0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("double_quant", [False, True])
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_values_and_size_match_bitsandbytes(

@@ -60,7 +60,6 @@ def test_variance_of_many_levels_is_attained_by_half_steps(levels: int) -> None:
 
 
 @pytest.mark.parametrize("levels", [1, 20, 500])
-@pytest.mark.quick_cases("1")
 def test_variance_is_at_most_declared(levels: int) -> None:
     """12 draws at 5 sigma; the declared variance is below the published bound."""
     d = 3000
@@ -101,7 +100,6 @@ def test_entries_round_to_adjacent_levels() -> None:
 
 
 @pytest.mark.parametrize("d", [100, 4096])
-@pytest.mark.quick_cases("100")
 def test_terngrad_variance_is_attained_by_one_large_entry(d: int) -> None:
     """``E|C(x)|^2 = max |x| * sum |x|``; 60 draws at 5 sigma."""
     x = signs(d)

@@ -27,7 +27,6 @@ def worst_inputs(d: int) -> dict[str, torch.Tensor]:
 
 @pytest.mark.parametrize("nu", [0.01, 0.1, 0.25, 0.5, 0.9, 0.99])
 @pytest.mark.parametrize("d", [1, 2, 64, 1009])
-@pytest.mark.quick_cases("1-0.01", "2-0.1", "64-0.25", "1009-0.5")
 def test_error_is_at_most_nu_for_any_input(nu: float, d: int) -> None:
     for name, x in worst_inputs(d).items():
         y = send(SparseDithering(nu), x)
@@ -73,7 +72,6 @@ def test_levels_are_the_nearest_ones() -> None:
 
 
 @pytest.mark.parametrize("omega", [0.05, 0.25, 1.0, 4.0])
-@pytest.mark.quick_cases("0.05")
 def test_unbiased_variance_is_attained_midway_between_levels(omega: float) -> None:
     """Each of n entries has a variance of step^2 / 4; 60 draws at 5 sigma."""
     k = math.ceil(1 / (2 * math.sqrt(omega)) - 0.5)

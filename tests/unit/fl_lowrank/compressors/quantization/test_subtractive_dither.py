@@ -35,7 +35,6 @@ def inputs(d: int) -> dict[str, Tensor]:
 
 @pytest.mark.parametrize("step", [0.1, 1.5, 20.0])
 @pytest.mark.parametrize("d", [700, 9000])
-@pytest.mark.quick_cases("700-0.1")
 def test_the_error_does_not_depend_on_x(step: float, d: int) -> None:
     """The errors are ``step^2 / 12`` and ``1 / (1 + 12 / step^2)``.
 
@@ -53,7 +52,6 @@ def test_the_error_does_not_depend_on_x(step: float, d: int) -> None:
 
 
 @pytest.mark.parametrize("nmse", [1e-4, 0.02, 0.3, 0.8])
-@pytest.mark.quick_cases("0.0001")
 def test_nmse_is_met(nmse: float) -> None:
     for name, x in inputs(50_000).items():
         assert error(x, send(Dither(nmse=nmse), x)) == pytest.approx(nmse, rel=0.03)

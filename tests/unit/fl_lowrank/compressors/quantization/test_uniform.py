@@ -55,7 +55,6 @@ def worst_inputs(d: int, bits: int) -> dict[str, Tensor]:
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8, 12, 16])
 @pytest.mark.parametrize(("d", "block"), [(1, 256), (64, 64), (1009, 64), (700, 7000)])
-@pytest.mark.quick_cases("1-256-1", "64-64-1", "1009-64-1", "700-7000-1")
 def test_error_is_at_most_declared_for_any_input(bits: int, d: int, block: int) -> None:
     c = Uniform(bits, block)
     for name, x in worst_inputs(d, bits).items():
@@ -104,7 +103,6 @@ def test_bound_accounts_for_the_rounding_of_scales(bits: int) -> None:
 
 
 @pytest.mark.parametrize("bits", range(2, 17))
-@pytest.mark.quick_cases("2", "9", "16")
 def test_no_level_exceeds_the_largest_level(bits: int) -> None:
     s = 2 ** (bits - 1) - 1
     for c in (Uniform(bits, 100), UniformStochastic(bits, 100)):
@@ -187,7 +185,6 @@ def test_least_squares_scale_never_increases_the_error() -> None:
 
 @pytest.mark.parametrize("bits", [2, 4, 8])
 @pytest.mark.parametrize("m", [64, 2048])
-@pytest.mark.quick_cases("64-2")
 def test_variance_is_attained_by_a_spike_and_a_constant(bits: int, m: int) -> None:
     """150 draws for small blocks and 30 for large ones, at 5 sigma."""
     s = 2 ** (bits - 1) - 1
@@ -245,7 +242,6 @@ def test_one_bit_quantizers_send_signs() -> None:
 
 
 @pytest.mark.parametrize("bits", range(1, 17))
-@pytest.mark.quick_cases("1", "8", "15")
 def test_bytes_are_at_most_the_packed_size(bits: int) -> None:
     """Uniformly distributed values are the worst case for the entropy coder."""
     d = 30_000

@@ -47,7 +47,6 @@ def summed(payloads: Sequence[Payload]) -> Tensor:
 
 @pytest.mark.parametrize(("k", "d"), [(1, 2000), (7, 1009), (500, 1009), (40, 40)])
 @pytest.mark.parametrize("magnitude", [1e-44, 1e-40, 1.0, 3e38])
-@pytest.mark.quick_cases("1e-44-1-2000", "1e-40-40-40", "3e+38-500-1009")
 def test_sketch_keeps_the_same_entries_as_topk(
     k: int, d: int, magnitude: float
 ) -> None:
@@ -259,7 +258,6 @@ def test_peeling_failure_with_enough_cells_suggests_another_seed() -> None:
         fll.decode(fll.add(messages))
 
 
-@pytest.mark.slow
 def test_estimates_are_unbiased() -> None:
     """Three means of 200 seeds at 5 standard errors; the false-alarm rate is 2e-6."""
     x = (8 * signs(200)).to(torch.int64)
@@ -360,7 +358,6 @@ def test_cells_are_uniform_in_their_sub_table() -> None:
         assert abs(float(drawn.double().sum())) < 5 * math.sqrt(n)
 
 
-@pytest.mark.slow
 def test_peeling_rarely_fails_with_enough_cells() -> None:
     """At the worst size, 2% of seeds fail; 200 seeds at 5 sigma."""
     failed, cells = 0, enough_cells(100)

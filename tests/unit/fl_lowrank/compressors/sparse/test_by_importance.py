@@ -67,7 +67,6 @@ def kinds_of_weights(d: int = D) -> dict[str, Tensor]:
 
 @pytest.mark.parametrize("cls", GREEDY)
 @pytest.mark.parametrize("k", [1, 7, D])
-@pytest.mark.quick_cases("400-MdGreedyWeighted")
 def test_greedy_operators_equal_topk_for_equal_weights(
     cls: type[ByImportance], k: int
 ) -> None:
@@ -130,7 +129,6 @@ def test_inclusion_probabilities_are_capped_proportions(k: int) -> None:
 
 @pytest.mark.parametrize("uniform", [0.05, 1.0])
 @pytest.mark.parametrize("name", kinds_of_weights())
-@pytest.mark.quick_cases("none-1.0")
 def test_zeta_holds_for_all_weights_exactly(uniform: float, name: str) -> None:
     """``E|C(x)|^2 = sum x_i^2 / pi_i``; a value reveals ``pi_i = x_i / C_i``."""
     weights = kinds_of_weights()[name]
@@ -150,7 +148,6 @@ def test_zeta_holds_for_all_weights_exactly(uniform: float, name: str) -> None:
         torch.testing.assert_close(found, torch.full_like(found, k / D))
 
 
-@pytest.mark.slow
 def test_zeta_is_attained_by_misleading_weights() -> None:
     """The worst case: all weight is on k entries, and x is on a different entry."""
     weights = torch.zeros(D)
@@ -166,7 +163,6 @@ def test_zeta_is_attained_by_misleading_weights() -> None:
     assert torch.equal(found[found != 0], peak.expand(int((found != 0).sum())))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["spread", "few", "wild"])
 def test_md_stochastic_is_unbiased_for_unequal_weights(name: str) -> None:
     """60 counts of 1000 samples at 5 sigma; the false-alarm rate is 4e-5."""
@@ -211,7 +207,6 @@ def test_weights_proportional_to_the_input_lower_the_variance() -> None:
     assert mean_error(right) < 0.4 * mean_error(state_with(torch.ones(D)))
 
 
-@pytest.mark.slow
 def test_paper_scale_samples_without_replacement() -> None:
     """The first draw selects i with probability w_i; 1500 samples at 5 sigma."""
     w = torch.tensor([0.6, 0.3, 0.1])

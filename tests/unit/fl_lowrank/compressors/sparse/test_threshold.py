@@ -75,7 +75,6 @@ def test_composition_needs_a_bound_for_any_number_of_entries() -> None:
     assert "depends on the tensor" in other.reason
 
 
-@pytest.mark.slow
 def test_absolute_threshold_passes_all_checks_except_scale_equivariance() -> None:
     law = checks.check_scaling_equivariant
     c = Threshold(value=0.7)

@@ -55,7 +55,6 @@ def test_topk_of_everything_is_exact() -> None:
     assert TopK(fraction=0.5).guarantee(()) == Exact()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("k", "d"), [(1, 40), (10, 40), (39, 40)])
 def test_randk_second_moment_is_d_over_k_for_every_input(k: int, d: int) -> None:
     """400 draws of two inputs at 5 sigma; the false-alarm rate is 1e-6."""

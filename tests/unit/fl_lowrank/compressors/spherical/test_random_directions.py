@@ -83,7 +83,6 @@ def test_portable_log_sqrt_and_sine_match_pytorch() -> None:
     assert float((cosine - angle.cos()).abs().max()) < 1e-11
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dimensions", [2, 3, 8, 33])
 def test_directions_are_uniform(dimensions: int) -> None:
     """Check the norm and four moments, along the axes and diagonals, at 5 sigma.

@@ -41,7 +41,6 @@ def block_errors(c: Caps, x: Tensor, y: Tensor) -> Tensor:
 
 @pytest.mark.parametrize(("alpha", "block"), SETTINGS)
 @pytest.mark.parametrize("d", [1, 7, 64, 501])
-@pytest.mark.quick_cases("1-0.5-8", "7-0.3-4", "64-0.1-5", "501-0.9-32")
 def test_error_is_at_most_alpha_for_any_input(alpha: float, block: int, d: int) -> None:
     for name, x in worst_inputs(d).items():
         if x.any():
@@ -84,7 +83,6 @@ def test_values_near_the_float16_maximum_are_bounded_or_rejected() -> None:
 @pytest.mark.parametrize(
     ("alpha", "block"), [(0.5, 8), (0.5, 16), (0.3, 8), (0.2, 10), (0.1, 6), (0.05, 4)]
 )
-@pytest.mark.quick_cases("0.5-8-Spherical", "0.2-10-SphericalUnbiased")
 def test_bits_per_block_are_within_three_of_the_lower_bound(
     cls: type[Spherical] | type[SphericalUnbiased], alpha: float, block: int
 ) -> None:
@@ -104,7 +102,6 @@ def test_bits_per_block_are_within_three_of_the_lower_bound(
 
 
 @pytest.mark.parametrize(("alpha", "block"), [(0.5, 16), (0.1, 8)])
-@pytest.mark.quick_cases("0.5-16")
 def test_spherical_needs_fewer_bits_than_the_paper_states(
     alpha: float, block: int
 ) -> None:
@@ -142,7 +139,6 @@ def test_search_selects_the_first_direction_in_the_cap(
 
 
 @pytest.mark.parametrize(("alpha", "block"), [(0.5, 8), (0.2, 3), (0.05, 4)])
-@pytest.mark.quick_cases("0.5-8")
 def test_second_moment_is_attained_at_the_worst_norm(alpha: float, block: int) -> None:
     """The moment is ``(1 + v) / k^2`` if the scales round with the largest variance.
 
@@ -163,7 +159,6 @@ def test_second_moment_is_attained_at_the_worst_norm(alpha: float, block: int) -
     assert 20 * sigma < guarantee.omega
 
 
-@pytest.mark.slow
 def test_unbiased_form_is_unbiased_in_every_entry() -> None:
     """60 means of 120 messages at 5 sigma; the false-alarm rate is 4e-5."""
     x = fll.rng.stream(8).normal(60).double()

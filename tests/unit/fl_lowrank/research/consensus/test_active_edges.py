@@ -106,7 +106,6 @@ def test_random_edge_contracts_at_the_theoretical_rate(name: str) -> None:
         assert mean_factor(x) <= factor + 1e-12
 
 
-@pytest.mark.slow
 def test_random_edges_contract_in_expectation() -> None:
     """One step draws 36 edges of the torus. False alarm probability: below 1e-6."""
     graph = GRAPHS["torus"]
@@ -148,7 +147,6 @@ def test_random_matching_is_a_maximal_matching(name: str) -> None:
     assert len(draw_matching(graph, 1, rng.stream(34))) == 1
 
 
-@pytest.mark.slow
 def test_clocks_tick_in_proportion_to_vertex_speeds() -> None:
     """The tolerance is 5 sigma, so false alarms have a probability of about 1e-6."""
     graph, speeds, count = GRAPHS["star"], [1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 9.0], 2000

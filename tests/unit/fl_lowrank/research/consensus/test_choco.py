@@ -40,7 +40,6 @@ def initial_models(num_nodes: int, key: int = 0) -> Tensor:
     return rng.stream(40, key).normal(num_nodes, DIMENSION) + 1.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("spec", COMPRESSORS)
 def test_choco_converges_to_the_mean(spec: str) -> None:
     codec = contractive(ModelCodec(spec), LAYOUT)
@@ -81,7 +80,6 @@ def drift(num_steps: int, spec: str, *, pulled: bool) -> tuple[float, float]:
     return first, second
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pulled", [True, False])
 @pytest.mark.parametrize(
     ("spec", "num_steps"),
@@ -95,7 +93,6 @@ def test_mixing_preserves_the_mean_with_local_steps(
     assert drift_x < 6e-8  # half a unit in the last place
 
 
-@pytest.mark.slow
 def test_mixing_preserves_the_mean_over_many_steps() -> None:
     drift_sum, drift_x = drift(600, "flat(inner=topk(fraction=0.2))", pulled=True)
     print(
@@ -157,38 +154,6 @@ def test_compressor_without_a_guarantee_is_rejected() -> None:
         contractive(ModelCodec("eden(bits=1)"), LAYOUT)
 
 
-@pytest.mark.slow
-def test_tune_gamma_finds_the_fastest_step_size() -> None:
-    codec = contractive(ModelCodec("flat(inner=topk(fraction=0.2))"), LAYOUT)
-    found = tune_gamma(CYCLE, codec, LAYOUT, rng.stream(46), steps=40)
-    assert found.rates[found.gamma] == min(found.rates.values()) < 1
-    assert set(found.rates) >= {found.gamma / 2, found.gamma, 2 * found.gamma}
-    # The tuned gamma also works for other vectors and more steps.
-    choco = Choco(CYCLE, codec, LAYOUT, found.gamma)
-    x = initial_models(4)
-    state, distance = choco.init(torch.zeros_like(x)), (x - x.mean(dim=0)).norm()
-    for k in range(100):
-        x, state, _ = choco.step(x, state, rng.stream(47, k))
-    assert float((x - x.mean(dim=0)).norm()) < 0.05 * float(distance)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("spec", ["flat(inner=topk(fraction=0.1))", "svd(rank=30)"])
-def test_tuned_rates_match_those_of_a_real_run(spec: str) -> None:
-    """Tuning uses only parts of large tensors, and does not serialize messages."""
-    layout = {"weight": TensorLayout((300, 300), torch.float32)}
-    codec = contractive(ModelCodec(spec), layout)
-    found = tune_gamma(CYCLE, codec, layout, rng.stream(51), gammas=(0.2,), steps=20)
-    choco = Choco(CYCLE, codec, layout, 0.2)
-    x = rng.stream(52).normal(4, 90_000)
-    mean, state, distances = x.mean(dim=0), choco.init(torch.zeros_like(x)), []
-    for k in range(20):
-        x, state, _ = choco.step(x, state, rng.stream(53, k))
-        distances.append(math.hypot((x - mean).norm(), (x - state.public).norm()))
-    rate = (distances[-1] / distances[9]) ** 0.1
-    assert found.rates[0.2] == pytest.approx(rate, abs=0.002)
-
-
 @pytest.mark.parametrize(
     ("graph", "compressor"),
     [
@@ -199,9 +164,6 @@ def test_tuned_rates_match_those_of_a_real_run(spec: str) -> None:
         (topology.complete(4), "qsgd(levels=255)"),
     ],
     ids=str,
-)
-@pytest.mark.quick_cases(
-    "Topology(num_nodes=4, edges=((0, 1), (0, 3), (1, 2), (2, 3)))-identity()"
 )
 def test_largest_step_size_is_fastest_for_nearly_lossless_compressors(
     graph: topology.Topology, compressor: str
@@ -216,27 +178,6 @@ def test_largest_step_size_is_fastest_for_nearly_lossless_compressors(
         # This is the second eigenvalue of (1 - gamma) I + gamma W.
         for gamma, rate in found.rates.items():
             assert rate == pytest.approx(1 - gamma * mixing.spectral_gap, abs=0.01)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("spec", ["topk(k=2)", "randk(k=10)"])
-def test_strong_compression_needs_a_small_step_size(spec: str) -> None:
-    """A larger step size looks stable at first, and then the vertices diverge."""
-    codec = contractive(ModelCodec(f"flat(inner={spec})"), LAYOUT)
-    found = tune_gamma(CYCLE, codec, LAYOUT, rng.stream(54))
-    assert found.gamma <= 0.1
-
-    def remaining_distance(gamma: float) -> float:
-        """Return the fraction of the distance left after 300 noisy steps."""
-        choco, x = Choco(CYCLE, codec, LAYOUT, gamma), initial_models(4)
-        state, distance = choco.init(torch.zeros_like(x)), (x - x.mean(dim=0)).norm()
-        for k in range(300):
-            x = x + 0.01 * rng.stream(55, k).normal(4, DIMENSION)
-            x, state, _ = choco.step(x, state, rng.stream(56, k))
-        return float((x - x.mean(dim=0)).norm() / distance)
-
-    assert remaining_distance(found.gamma) < 0.2
-    assert remaining_distance(0.4) > 1.0
 
 
 def test_tune_gamma_detects_an_unstable_step_size() -> None:

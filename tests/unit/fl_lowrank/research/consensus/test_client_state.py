@@ -95,7 +95,6 @@ def drift(name: str, num_rounds: int, loss: float, train: Training) -> float:
     return max(worst, final_drift)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 @pytest.mark.parametrize("train", [noisy(0.03), pulled], ids=["noise", "pull"])
@@ -105,14 +104,12 @@ def test_mean_with_pending_corrections_is_preserved(
     assert drift(name, 24, loss, train) < 1e-13
 
 
-@pytest.mark.slow
 def test_mean_with_pending_corrections_is_preserved_over_many_rounds() -> None:
     found = drift("consensus", 300, 0.2, pulled)
     print(f"the mean has moved by {found:.2g} of its norm")
     assert found < 3e-14  # at most 1e-16 per round
 
 
-@pytest.mark.slow
 def test_an_unaccounted_correction_moves_the_mean() -> None:
     """Negative control: dropping pending corrections must be detected as drift."""
     network, edges = make_network("consensus", loss=0.2)
@@ -124,7 +121,6 @@ def test_an_unaccounted_correction_moves_the_mean() -> None:
     assert float(network.missing().norm() / network.total.norm()) > 1e-3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["unequal", "gossip", "choco"])
 def test_relayed_vertices_reach_consensus(name: str) -> None:
     network, edges = make_network(name, loss=0.2)
@@ -137,7 +133,6 @@ def test_relayed_vertices_reach_consensus(name: str) -> None:
     assert network.distance() < 0.05 * before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["consensus", "choco"])
 def test_absent_vertex_rejoins_the_consensus(name: str) -> None:
     network, edges = make_network(name, loss=0.2)
@@ -175,7 +170,6 @@ def test_vertex_that_lost_its_state_restarts_from_its_public_copy() -> None:
     assert float(network.missing().norm() / network.total.norm()) < 1e-7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["consensus", "choco"])
 def test_stale_client_state_is_detected(name: str) -> None:
     """A client that crashes after replying may restart from its previous state."""
@@ -197,7 +191,6 @@ def test_stale_client_state_is_detected(name: str) -> None:
 
 
 @pytest.mark.parametrize("spec", ["topk(fraction=0.3)", "randk(fraction=0.4)"])
-@pytest.mark.quick_cases("topk(fraction=0.3)")
 def test_compressed_relay_equals_choco(spec: str) -> None:
     layout = layout_of(MODEL)
     codec = contractive(ModelCodec(spec), layout)

@@ -100,7 +100,6 @@ def drift(
     return float(drift_sum), float((x.double().mean(dim=0) - mean).norm() / mean.norm())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("train", [pull, noise])
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
@@ -114,7 +113,6 @@ def test_corrections_preserve_the_mean(
     assert drift_x < 6e-8  # half a unit in the last place
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
 def test_corrections_preserve_the_mean_over_many_steps(algorithm: str) -> None:
     """A constant pull on a cycle is the worst case: rounding errors share a sign."""
@@ -128,7 +126,6 @@ def test_corrections_preserve_the_mean_over_many_steps(algorithm: str) -> None:
     assert drift_x < 6e-8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "ulp"),
     [(torch.float16, 2**-11), (torch.bfloat16, 2**-8), (torch.float64, 1e-16)],
@@ -143,7 +140,6 @@ def test_corrections_preserve_the_mean_across_dtypes(
     assert drift_x < 1.5 * ulp + 1e-13
 
 
-@pytest.mark.slow
 def test_without_the_residual_rounding_errors_accumulate() -> None:
     graph = GRAPHS["cycle 4"]
     rule = algorithms(graph)["consensus"]

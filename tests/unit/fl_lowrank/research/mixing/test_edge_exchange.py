@@ -67,13 +67,11 @@ def algorithms(graph: Topology) -> dict[str, Step]:
 
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
-@pytest.mark.quick_cases("gossip on matchings-cycle 5")
 def test_mixing_preserves_the_mean_with_local_steps(algorithm: str, graph: str) -> None:
     step = algorithms(GRAPHS[graph])[algorithm]
     assert drift(GRAPHS[graph], step, 200) < 3e-7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", algorithms(GRAPHS["cycle 4"]))
 def test_mixing_preserves_the_mean_over_many_steps(algorithm: str) -> None:
     graph = GRAPHS["cycle 4"]

@@ -56,7 +56,6 @@ def test_rate_of_simple_weights(name: str) -> None:
         assert rule(graph).rho == pytest.approx(rho, abs=6e-4), rule.__name__
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*SMALL, *LARGE])
 def test_rate_of_the_fastest_weights(name: str) -> None:
     graph, *_, best = RATES[name]
@@ -112,7 +111,6 @@ def test_one_over_the_degree_does_not_converge_on_a_cycle() -> None:
     assert Mixing(graph, torch.full((4,), 0.5).double()).rho == pytest.approx(1.0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_mean_is_kept_over_many_steps(dtype: torch.dtype) -> None:
     """The vertices agree up to rounding after about 200 of the 1,000 steps."""

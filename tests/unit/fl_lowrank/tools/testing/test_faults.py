@@ -293,7 +293,6 @@ def summarize_with_crashes(replies: list[Message]) -> Summary:
     return found + [("", 0, -1)] * (len(from_nodes) - len(found))
 
 
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_events() -> None:
     (one, found), (two, again) = run_with_faults(7), run_with_faults(7)
     assert one.events == two.events
@@ -303,7 +302,6 @@ def test_the_same_seed_gives_the_same_events() -> None:
     assert other.events != one.events
 
 
-@pytest.mark.slow
 def test_random_faults_cover_all_kinds_and_event_counts_balance() -> None:
     grid, found = run_with_faults(3, num_rounds=200)
     counts = grid.counts()
@@ -338,7 +336,6 @@ def test_random_faults_cover_all_kinds_and_event_counts_balance() -> None:
     assert counts[EventKind.REPLY_DELIVERED] == sum(map(len, found))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "kind"),
     [

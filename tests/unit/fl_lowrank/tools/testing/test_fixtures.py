@@ -3,10 +3,7 @@
 import os
 import random
 import re
-import subprocess
-import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
@@ -31,27 +28,6 @@ def read_examples() -> list[str]:
 
 def test_documented_unit_test_passes() -> None:
     exec(read_examples()[0] + "test_weighted_mean()", {})
-
-
-@pytest.mark.slow
-def test_documented_tests_pass(tmp_path: Path) -> None:
-    _, code = read_examples()
-    (tmp_path / "test_app.py").write_text(code)
-    quickstart = (ROOT / "docs" / "guide" / "quickstart.md").read_text("utf-8")
-    for name, code in re.findall(
-        r"`(\S+)`:\n\n```\w+\n(.*?)```", quickstart, re.DOTALL
-    ):
-        (tmp_path / name).write_text(code)
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--rootdir", str(tmp_path), "."],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout[-3000:]
-    assert "3 passed" in done.stdout
 
 
 def test_grid_metrics_match_the_strategys_aggregates(federation: Federation) -> None:

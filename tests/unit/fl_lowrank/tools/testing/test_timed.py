@@ -97,7 +97,6 @@ def test_unregistered_client_does_not_block_the_others(
     assert grid.now == pytest.approx(registering + 4 * 10.0)
 
 
-@pytest.mark.slow
 def test_fedbuff_and_compression_save_time_with_stragglers_and_slow_links(
     federation: Federation,
 ) -> None:

@@ -34,7 +34,6 @@ def test_adam_step_equals_the_optimizers_step() -> None:
 
 
 @pytest.mark.parametrize("name", METHODS)
-@pytest.mark.quick_cases("quantisation")
 def test_fit_finds_the_most_accurate_codec_within_the_size(name: str) -> None:
     tensors = _tensors()
     codec = fit(METHODS[name], tensors, compression=12)

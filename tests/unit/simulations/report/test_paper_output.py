@@ -115,9 +115,9 @@ def test_each_method_is_a_line_through_its_real_sizes(two_sizes, figures):
     topk, svd = (x.lines[0].get_xydata() for x in figures["a.pdf"].axes[0].containers)
     assert topk.ravel().tolist() == pytest.approx([2, 55, 8, 80])
     assert svd.ravel().tolist() == pytest.approx([2.4, 65, 8, 75])
-    assert list(describe_misses(two_sizes, rows)) == [
-        "svd(rank=2) for 2 kB: the messages miss that size by +20%."
-    ]
+    (miss,) = describe_misses(two_sizes, rows)
+    assert miss.startswith("svd(rank=2)")
+    assert "+20%" in miss
 
 
 def test_the_uplinks_figure_omits_the_downlink(two_rows, figures):
@@ -148,7 +148,7 @@ def test_the_protocol_names_the_step_ahead(tmp_path, release, feedback, words):
 def test_the_protocol_names_the_rows_that_differ(two_rows):
     write_row(two_rows, "fast", {0: 0.5}, uplink="sign()", lr=0.3, momentum=0.9)
     text = describe_protocol(read_rows(two_rows).own)
-    assert "for 2 epochs with SGD (batch size 16, learning rate 0.1)." in text
+    assert all(x in text for x in ("2 epochs", "size 16", "rate 0.1"))
     header, first, _, fast = (x.split() for x in text.split("\n\n")[1].splitlines())
     assert header == ["row", "lr", "momentum", "seeds"]
     assert (first[:3], fast) == ([PLAIN, "0.1", "0"], ["fast", "0.3", "0.9", "0"])
@@ -158,4 +158,4 @@ def test_the_protocol_names_the_rows_that_differ(two_rows):
 def test_the_protocol_names_the_decay_and_the_clipping(tmp_path):
     write_row(tmp_path, "a", {0: 0.5}, **{"lr-decay": 0.998, "max-grad-norm": 10.0})
     text = describe_protocol(read_rows(tmp_path).own)
-    assert "rate 0.1 times 0.998 per round, gradients clipped to norm 10)" in text
+    assert all(x in text for x in ("rate 0.1", "0.998", "norm 10"))

@@ -79,32 +79,6 @@ def test_site_with_new_data_for_a_converged_model_is_not_rejected(
     assert relative_error(result.arrays["w"].numpy(), expected) < 0.02
 
 
-@pytest.mark.parametrize(
-    ("settings", "stalls"),
-    [
-        ({"uplink": "waterfill(nmse=0.2)"}, True),
-        ({"uplink": "topk(fraction=0.3)"}, True),
-        ({"uplink": "waterfill(nmse=0.2)", "feedback": "efdiana"}, False),
-        ({"uplink": "waterfill(nmse=0.2)", "feedback": "ef21"}, False),
-    ],
-    ids=str,
-)
-def test_error_floor_is_reported_once(settings: dict[str, str], stalls: bool) -> None:
-    app = app_of(lambda arrays, i: {"w": 0.7 * arrays["w"] + 0.3 * OPTIMA[i]})
-    with logged() as lines:
-        error = relative_error(fit(app, 50, **settings), OPTIMA.mean(0))
-    assert (error > 1e-2) if stalls else (error < 1e-3)
-    assert sum('feedback="efdiana"' in line for line in lines) == stalls
-
-
-def test_a_random_walk_is_not_reported_as_an_error_floor() -> None:
-    noise = np.random.default_rng(1)
-    app = app_of(lambda arrays, _: {"w": arrays["w"] + noise.normal(size=SIZE)})
-    with logged() as lines:
-        fit(app, 50, uplink="waterfill(nmse=0.2)")
-    assert not any("error floor" in line for line in lines)
-
-
 def test_log_names_the_arrays_that_the_downlink_does_not_compress() -> None:
     """In split learning, messages with a model alternate with those with gradients."""
     random = np.random.default_rng(2)

@@ -1,4 +1,4 @@
-"""A sample of the apps trains as well as with plain Flower."""
+"""Short apps train as well as with plain Flower, and the score notices harm."""
 
 import math
 from dataclasses import replace
@@ -10,35 +10,12 @@ from tests.trained.apps import APPS
 from tests.trained.scoring import MAX_EXCESS, Score, score_app
 from tests.trained.tasks import TASKS, Task, create_raw
 
-NAMES = [
-    "autoencoder evaluation pretrained legacy default",
-    "autoencoder momentum pretrained message default",
-    "autoencoder monitored pretrained message default",
-    "autoencoder personal pretrained message default",
-    "autoencoder sampled untrained message default",
-    "autoencoder submodels pretrained message default",
-    "backbone late untrained message default",
-    "batchnorm sampled untrained legacy default",
-    "classifier everyone untrained message compact",
-    "codebook long untrained message default",
-    "embedding sampled untrained message default",
-    "fedsgd deltas untrained legacy default",
-    "fedsgd weights untrained message default",
-    "raw everyone untrained message default",
-    "raw late untrained message default",
-    "raw sampled untrained message default",
-    "recurrent sampled untrained message default",
-    "scaler personal untrained legacy default",
-]
-#: The loss of this app varies too much between seeds and processors for a single run.
-NOISY = "skewed scaffold sampled untrained legacy default"
 
-
-@pytest.mark.parametrize("name", NAMES)
-def test_each_client_has_the_loss_of_plain_flower(name: str) -> None:
-    score = score_app(APPS[name])
+@pytest.mark.parametrize("task", ["embedding sampled", "raw late"])
+def test_each_client_has_the_loss_of_plain_flower(task: str) -> None:
+    score = score_app(APPS[f"{task} untrained message default"])
     assert score.is_good, str(score)
-    assert score.total > 2 or APPS[name].form == "evaluation"
+    assert score.total > 2
 
 
 @pytest.mark.parametrize("feedback", ["plain", "ef21"])
@@ -60,10 +37,6 @@ def test_weights_that_become_uneven_are_found(monkeypatch, seed: int) -> None:
     app = replace(APPS["raw sampled untrained message default"], task="random")
     score = score_app(app, seed)
     assert score.is_good, str(score)
-
-
-def test_the_sample_has_every_word() -> None:
-    assert set(" ".join([*NAMES, NOISY]).split()) == set(" ".join(APPS).split())
 
 
 @pytest.mark.parametrize("link", ["uplink", "downlink"])

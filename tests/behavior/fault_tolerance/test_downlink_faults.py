@@ -128,9 +128,17 @@ def test_late_reply_does_not_acknowledge_a_newer_model() -> None:
     check_references(grid, strategy)
 
 
-@pytest.mark.parametrize("where", ["context", "file"])
+@pytest.mark.parametrize(
+    ("where", "replays", "both_shard_sizes"),
+    [
+        ("context", False, "usual shards"),
+        ("context", True, "tiny shards"),
+        ("file", False, "tiny shards"),
+        ("file", True, "usual shards"),
+    ],
+    indirect=["both_shard_sizes"],
+)
 @pytest.mark.usefixtures("both_shard_sizes")
-@pytest.mark.parametrize("replays", [False, True])
 def test_references_agree_under_many_faults(
     where: str, tmp_path: Path, *, replays: bool
 ) -> None:

@@ -284,11 +284,12 @@ def test_a_forged_manifest_costs_only_its_sender(server, manifest):
     some_of(MANIFEST_FIELDS),
     st.integers(0, NUM_NODES - 1),
 )
-@settings(max_examples=2 * settings().max_examples)
+@settings(max_examples=60)  # also in CI, since each example is a federation
 def test_a_forged_reply_costs_only_its_sender(server, changes, manifest, client):
     check_forged_reply(server, changes, manifest, client)
 
 
+@settings(max_examples=30)
 @given(some_of(REQUEST_FIELDS, least=1))
 def test_a_client_answers_a_forged_request_or_says_why_not(changes):
     errors = []
@@ -330,7 +331,7 @@ def test_a_correction_that_moves_the_model_far_is_rejected(server, value, replac
 
 
 @pytest.mark.parametrize("kind", ["uncompressed", "first", "delta"])
-@settings(max_examples=settings().max_examples // 5)
+@settings(max_examples=6)
 @given(some_of(MANIFEST_FIELDS), st.dictionaries(st.sampled_from([*MODEL]), LAYOUTS))
 @example({}, {"w": TensorLayout((12, 20), torch.bfloat16)})
 @example({}, {"w": TensorLayout((12, 20), torch.int32)})

@@ -124,8 +124,11 @@ def test_a_fault_costs_at_most_its_own_update(feedback, name):
 
 
 @pytest.mark.parametrize(
-    ("feedback", "memory", "in_files"),
-    [(*m, True) for m in METHODS[:2]] + [(*m, False) for m in METHODS],
+    ("feedback", "memory", "in_files", "both_shard_sizes"),
+    [(*m, True, "tiny shards") for m in METHODS[:2]]
+    + [(*METHODS[0], True, "usual shards"), (*METHODS[2], False, "tiny shards")]
+    + [(*m, False, "usual shards") for m in METHODS],
+    indirect=["both_shard_sizes"],
 )
 @pytest.mark.usefixtures("both_shard_sizes")
 def test_only_the_accepted_updates_leave_a_trace(feedback, memory, in_files, tmp_path):

@@ -1,75 +1,21 @@
 """Tests for `CompressedMean`, with messages passed directly between workers."""
 
-from collections.abc import Sequence
-
 import pytest
 import torch
 from torch import Tensor
 
 import fl_lowrank as fll
 from fl_lowrank.errors import InputError, ProtocolError, WireError
-from tests.support.instances import INSTANCES
-
-SHAPES = {"matrix": (30, 20), "bias": (30,), "scalar": ()}
-TOPK = "topk(fraction=0.1) >> natural()"
-
-
-def update(worker: int, step: int = 0) -> dict[str, Tensor]:
-    draws = fll.rng.stream(8, worker, step)
-    return {name: draws.child(name).normal(*shape) for name, shape in SHAPES.items()}
-
-
-def workers(
-    compressor: str, feedback: str = "ef", count: int = 3
-) -> list[fll.CompressedMean]:
-    return [
-        fll.CompressedMean(update(0), compressor, feedback, rank=rank)
-        for rank in range(count)
-    ]
-
-
-def exchange(
-    group: Sequence[fll.CompressedMean], updates: Sequence[dict[str, Tensor]]
-) -> dict[str, Tensor]:
-    messages = [member.encode(u) for member, u in zip(group, updates, strict=True)]
-    first, *others = [member.decode(messages) for member in group]
-    for other in others:
-        assert all(torch.equal(first[name], other[name]) for name in SHAPES)
-    return first
-
-
-def norm(x: dict[str, Tensor]) -> float:
-    return float(torch.cat([v.reshape(-1) for v in x.values()]).norm())
-
-
-def distance(found: dict[str, Tensor], expected: dict[str, Tensor]) -> float:
-    return norm({name: found[name] - x for name, x in expected.items()}) / norm(
-        expected
-    )
-
-
-@pytest.mark.parametrize(
-    ("compressor", "feedback", "tolerance"),
-    [
-        (TOPK, "ef", 0.1),  # averaged over all steps; excludes the residual
-        (TOPK, "ef21", 1e-5),
-        (TOPK, "ef21sgdm(momentum=0.5)", 1e-5),
-        ("randk(fraction=0.5)", "diana", 1e-5),
-        ("randk(fraction=0.5)", "dasha", 1e-5),
-        ("powersgd(rank=4)", "ef21", 1e-5),
-    ],
+from tests.support.averaging_workers import (
+    SHAPES,
+    TOPK,
+    distance,
+    exchange,
+    norm,
+    update,
+    workers,
 )
-def test_estimate_converges_to_the_mean_of_constant_updates(
-    compressor: str, feedback: str, tolerance: float
-) -> None:
-    group, updates = workers(compressor, feedback), [update(i) for i in range(3)]
-    expected = {n: sum(u[n] for u in updates) / 3 for n in SHAPES}
-    found = [exchange(group, updates) for _ in range(150)]
-    last = found[-1]
-    if feedback == "ef":
-        last = {n: sum(f[n] for f in found) / len(found) for n in SHAPES}
-    assert distance(found[0], expected) > 0.3
-    assert distance(last, expected) < tolerance
+from tests.support.instances import INSTANCES
 
 
 @pytest.mark.parametrize("spec", {type(c): str(c) for c in INSTANCES}.values())

@@ -1,113 +1,29 @@
 """Tests for the relay with its clients, under message loss and state loss."""
 
-from collections.abc import Callable
-
 import pytest
 import torch
-from torch import Tensor
 
 from fl_lowrank import rng
 from fl_lowrank.model.codec import ModelCodec
-from fl_lowrank.research import topology
 from fl_lowrank.research.consensus import (
-    Averaging,
     Choco,
-    Flows,
-    Pairs,
     Tracking,
     contractive,
-    draw_edges,
-    draw_matching,
-    due,
 )
-from fl_lowrank.research.mixing.weights import max_degree, metropolis
+from fl_lowrank.research.mixing.weights import metropolis
 from fl_lowrank.wire.payloads import layout_of
 from tests.support.consensus_network import (
     ConsensusNetwork,
-    Training,
     idle,
     noisy,
-    pulled,
 )
-
-CYCLE = topology.cycle(4)
-MIXING = max_degree(CYCLE)
-MODEL = {
-    "weight": rng.stream(1, "weight").normal(8, 10),
-    "bias": 1.0 + rng.stream(1, "bias").normal(16),
-}
-TOPK = str(contractive(ModelCodec("topk(fraction=0.3)"), layout_of(MODEL)))
-
-Edges = Callable[[int], Tensor]
-ALL_EDGES = torch.arange(len(CYCLE.edges))
-
-
-def every_third(step: int) -> Tensor:
-    return ALL_EDGES if step % 3 == 0 else ALL_EDGES[:0]
-
-
-def mixed_periods(step: int) -> Tensor:
-    return due(CYCLE, step, [1, 1, 2, 2]).nonzero().reshape(-1)
-
-
-#: Each algorithm's mixing rule, spec string and active edges.
-ALGORITHMS: dict[str, tuple[Flows, str, Edges]] = {
-    "consensus": (Averaging(MIXING, MIXING), "identity()", lambda _: ALL_EDGES),
-    "every third": (Averaging(MIXING, MIXING), "identity()", every_third),
-    "unequal": (Averaging(MIXING, MIXING), "identity()", mixed_periods),
-    "gossip": (
-        Pairs(CYCLE),
-        "identity()",
-        lambda step: draw_edges(CYCLE, 3, rng.stream(2, step)),
-    ),
-    "matching": (
-        Pairs(CYCLE),
-        "identity()",
-        lambda step: draw_matching(CYCLE, 2, rng.stream(2, step)),
-    ),
-    "choco": (Tracking(MIXING, MIXING, 0.3), TOPK, lambda _: ALL_EDGES),
-    "choco, unequal": (Tracking(MIXING, MIXING, 0.3), TOPK, mixed_periods),
-}
-
-
-def make_network(
-    name: str, loss: float = 0.0, seed: int = 0
-) -> tuple[ConsensusNetwork, Edges]:
-    flows, codec, edges = ALGORITHMS[name]
-    return ConsensusNetwork(flows, MODEL, codec, loss=loss, seed=seed), edges
-
-
-def drift(name: str, num_rounds: int, loss: float, train: Training) -> float:
-    """Return the largest relative drift of the mean, counting pending corrections."""
-    network, edges = make_network(name, loss)
-    worst = 0.0
-    for step in range(num_rounds):
-        network.round(step, edges(step), train)
-        if step % 10 == 9 or step == num_rounds - 1:
-            worst = max(worst, float(network.missing().norm() / network.total.norm()))
-    assert network.num_mixed > num_rounds / 3
-    # Check the mean of the models alone, after delivering all corrections.
-    network.loss = 0.0
-    network.round(num_rounds, ALL_EDGES, idle)
-    final_drift = float(
-        (network.models().sum(dim=0) - network.total).norm() / network.total.norm()
-    )
-    return max(worst, final_drift)
-
-
-@pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize("loss", [0.0, 0.2])
-@pytest.mark.parametrize("train", [noisy(0.03), pulled], ids=["noise", "pull"])
-def test_mean_with_pending_corrections_is_preserved(
-    name: str, loss: float, train: Training
-) -> None:
-    assert drift(name, 24, loss, train) < 1e-13
-
-
-def test_mean_with_pending_corrections_is_preserved_over_many_rounds() -> None:
-    found = drift("consensus", 300, 0.2, pulled)
-    print(f"the mean has moved by {found:.2g} of its norm")
-    assert found < 3e-14  # at most 1e-16 per round
+from tests.support.relayed_algorithms import (
+    ALL_EDGES,
+    CYCLE,
+    MIXING,
+    MODEL,
+    make_network,
+)
 
 
 def test_an_unaccounted_correction_moves_the_mean() -> None:

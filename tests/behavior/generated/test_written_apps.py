@@ -204,6 +204,40 @@ BY_PROPERTY = {
     ),
     "lossless is plain": App(uplink="identity()"),
 }
+VECTOR_FILES = {"feedback": "ef21", "memory": "per-node", "has_memory_dir": True}
+#: Settings that reach some code only together.
+COMBINATIONS = {
+    "replays with a rule": beside_weights(
+        ArraySpec(LARGE, role="downlink rule"),
+        downlink=True,
+        replays=True,
+        num_clients=3,
+        absent=(2,),
+        num_rounds=4,
+    ),
+    "resume with a new array": beside_weights(
+        ArraySpec(role="new"), strategy="custom", resume_after=2
+    ),
+    "files with a paused array": beside_weights(
+        ArraySpec(other="recomputed", who="all", when="from 3"),
+        num_rounds=4,
+        **VECTOR_FILES,
+    ),
+    "files with lost replies": App(
+        mishaps=(
+            Mishap("late reply", 1, 1),
+            Mishap("eviction", 2, 1),
+            Mishap("restart", 3, 0),
+        ),
+        num_rounds=4,
+        resume_after=2,
+        is_killed=True,
+        **VECTOR_FILES,
+    ),
+    "an empty array on disk": App(
+        (ArraySpec(LARGE), ArraySpec((0, 4))), downlink=True, shard_bytes=1
+    ),
+}
 LATE_CLIENT = ordinary(
     mishaps=(Mishap("late model", 1, 1), Mishap("late training", 2, 1)),
     is_deployed=True,
@@ -237,6 +271,11 @@ def test_a_fleet_that_changes_has_all_properties(label, front_end):
 @pytest.mark.parametrize("name", BY_PROPERTY)
 def test_an_app_reaches_the_property(name):
     assert check(BY_PROPERTY[name]).checks[name]
+
+
+@pytest.mark.parametrize("name", COMBINATIONS)
+def test_a_combination_of_settings_has_all_properties(name):
+    assert check(COMBINATIONS[name]).checks["true ledger"]
 
 
 def test_a_large_fleet_has_all_properties():

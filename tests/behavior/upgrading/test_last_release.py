@@ -119,3 +119,10 @@ def test_a_resumed_run_with_sampled_clients_sends_no_whole_model(
     replays, old, tmp_path, caplog
 ):
     check_sampled_resume(replays, old, tmp_path, caplog)
+
+
+def test_a_sampled_run_resumes_through_the_migrations_since_0_23(
+    tmp_path, tmp_path_factory, caplog
+):
+    with start_release(COMMITS["0.23"], tmp_path_factory.mktemp("release")) as peer:
+        check_sampled_resume({}, peer, tmp_path, caplog)

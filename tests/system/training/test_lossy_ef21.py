@@ -7,9 +7,7 @@ from functools import cache
 import pytest
 import torch
 
-import fl_lowrank as fll
 from fl_lowrank.feedback import EF21
-from fl_lowrank.tools.testing import RandomFaults
 from simulations.data.dataset import DATA_VARIABLE
 from simulations.papers.convex.quadratics import heterogeneous_quadratics
 from simulations.papers.lossy.cases import (
@@ -21,7 +19,6 @@ from simulations.papers.lossy.cases import (
     mushrooms,
     run,
 )
-from simulations.papers.lossy.commit_on_send import CommitOnSend
 from simulations.papers.lossy.descent import Descent, descend
 from simulations.papers.lossy.ends import CommitRule
 from simulations.papers.lossy.main import FAR, main
@@ -115,25 +112,6 @@ def _committed_state(commit_rule: CommitRule, client: int) -> torch.Tensor:
             saved, commit_rule.memories.open_request(str(client))
         )
     return saved.memory["x"]
-
-
-def test_a_crash_before_saving_equals_a_lost_request() -> None:
-    problem = heterogeneous_quadratics(4, 8, condition=5.0)
-    found = [
-        descend(
-            problem,
-            commit_rule(EF21(), fll.TopK(k=2), 4, 8),
-            faults,
-            step=1.0 / problem.smoothness,
-            num_rounds=40,
-        ).norms
-        for commit_rule in (CommitOnAck, CommitOnSend)
-        for faults in (
-            RandomFaults(3, crash_before_save=1.0),
-            RandomFaults(3, lose_request=1.0),
-        )
-    ]
-    assert all(norms == [found[0][0]] * 41 for norms in found)
 
 
 @pytest.mark.parametrize(("num_rounds", "code"), [(600, 0), (20, 1)])

@@ -209,6 +209,7 @@ VECTOR_FILES = {"feedback": "ef21", "memory": "per-node", "has_memory_dir": True
 COMBINATIONS = {
     "replays with a rule": beside_weights(
         ArraySpec(LARGE, role="downlink rule"),
+        strategy="custom",
         downlink=True,
         replays=True,
         num_clients=3,

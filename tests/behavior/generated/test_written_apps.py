@@ -300,6 +300,10 @@ def test_each_property_is_checked():
     apps = *BY_CHECK.values(), *BY_PROPERTY.values(), LATE_CLIENT
     reached = {name for app in apps for name in PROPERTIES if check(app).checks[name]}
     assert reached == PROPERTIES.keys()
+    labels = {x for app in apps for found in check(app).checks.values() for x in found}
+    assert labels >= {"mean", "delta"}
+    restarted = check(FLEETS["second message"])
+    assert restarted.checks["the app's records stay"]["second message"]
 
 
 def test_each_rule_and_label_has_an_app():
